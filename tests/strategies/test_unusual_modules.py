@@ -85,3 +85,16 @@ class Mixed(Net):
 def test_an_auxiliary_head_with_several_dtypes(kind, layer):
     (net := Mixed()).get_submodule(layer).bfloat16()
     torch.testing.assert_close(fit(kind, net).head.weight.float(), fit(kind, Mixed()).head.weight, rtol=0, atol=0.02)
+
+
+def by_weight(layer, x):
+    return functional.linear(x, layer.weight, layer.bias)
+
+
+@pytest.mark.filterwarnings("error:No step has called")
+@pytest.mark.parametrize("group", [1, 2])
+def test_inco_skips_a_block_that_is_called_directly(group):
+    options = {"skipped": [[], ["middle"]], "clients_per_step": group}
+    torch.testing.assert_close(*(fit(fed.InCoStrategy, net, **options)(X) for net in (Net(call=directly), Net())))
+    with pytest.warns(UserWarning, match=r"No step has called \['middle'\]"):
+        fit(fed.InCoStrategy, Net(call=by_weight), **options)

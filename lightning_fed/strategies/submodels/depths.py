@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from fnmatch import filter as matching
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checks.settings import listed_patterns
+from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 
@@ -39,6 +41,7 @@ class DepthStrategy(MaskedStrategy):
         for absent in self._absent:  # a skipped block includes its layers
             absent -= {name for name in absent if is_inside(name, absent)}
         self._blocks = sorted(set().union(*self._absent))
+        self._was_bypassed: dict[str, bool] = {}
         for block in self._blocks:
             if all(is_inside(f"{block}.", absent) for absent in self._absent[: self.num_clients]):
                 raise ValueError(f"All clients skip {block!r}, so it would stay untrained. Begin skipped with [].")
@@ -65,12 +68,26 @@ class DepthStrategy(MaskedStrategy):
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         assert self.lightning_module is not None
-        with ExitStack() as hooks:
-            for name, skips in zip(self._blocks, context["skips"]):
-                bypass, block = Bypass(name, skips), self.lightning_module.get_submodule(name)
+        bypasses = [*map(Bypass, self._blocks, context["skips"])]
+        with Patches() as hooks:
+            for bypass in bypasses:
+                block = self.lightning_module.get_submodule(bypass.name)
+                hooks.wrap(block, "forward", bypass.forward)
                 hooks.enter_context(block.register_forward_pre_hook(bypass.before, with_kwargs=True))
                 hooks.enter_context(block.register_forward_hook(bypass.after))
-            return super().run_training_step(step, batch, context)
+            output = super().run_training_step(step, batch, context)
+        for bypass in bypasses if output is not None else ():
+            self._was_bypassed[bypass.name] = bypass.has_run or self._was_bypassed.get(bypass.name, False)
+        return output
+
+    def mix(self, rows: Tensor, exchange: Exchange) -> None:
+        if missed := [name for name, has_run in self._was_bypassed.items() if not has_run]:
+            self._was_bypassed.update(dict.fromkeys(missed, True))
+            rank_zero_warn(
+                f"No step has called {missed[:3]} as block(x), so clients that lack them compute with zero weights "
+                "instead of skipping them. In skipped, name blocks that are called and keep the shape of their input."
+            )
+        super().mix(rows, exchange)
 
 
 class Bypass:
@@ -78,13 +95,23 @@ class Bypass:
 
     def __init__(self, name: str, skips: Tensor) -> None:
         self.name, self.skips = name, skips
+        self.is_hooked = self.has_run = False
+
+    def forward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """The same for ``block.forward(x)``, which runs no hooks."""
+        if self.is_hooked or not isinstance(x := next(iter((*args, *kwargs.values())), None), Tensor):
+            return original(*args, **kwargs)
+        self.input, output = x.clone(), original(*args, **kwargs)
+        return self.after(None, args, output) if getattr(output, "shape", None) == x.shape else output
 
     def before(self, block: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.is_hooked = True
         self.input = (*args, *kwargs.values())[0].clone()  # the block may overwrite it
 
-    def after(self, block: nn.Module, args: tuple[Any, ...], output: Any) -> Tensor:
+    def after(self, block: nn.Module | None, args: tuple[Any, ...], output: Any) -> Tensor:
         if not isinstance(output, Tensor) or output.shape != self.input.shape:
             raise ValueError(f"The block {self.name!r} changes the shape of its input. Remove it from skipped.")
+        self.is_hooked, self.has_run = False, True
         return torch.where(self.skips, self.input, output)
 
 
