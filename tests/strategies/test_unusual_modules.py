@@ -98,3 +98,9 @@ def test_inco_skips_a_block_that_is_called_directly(group):
     torch.testing.assert_close(*(fit(fed.InCoStrategy, net, **options)(X) for net in (Net(call=directly), Net())))
     with pytest.warns(UserWarning, match=r"No step has called \['middle'\]"):
         fit(fed.InCoStrategy, Net(call=by_weight), **options)
+
+
+@pytest.mark.parametrize("norm", [nn.utils.parametrizations.weight_norm, nn.utils.parametrizations.spectral_norm])
+def test_inco_skips_a_block_with_normalized_weights(norm):
+    net = Net(lambda size: norm(nn.Linear(size, size)))
+    assert (fit(fed.InCoStrategy, net, skipped=[[], ["middle"]])(X).argmax(dim=1) == Y).float().mean() > 0.8

@@ -15,6 +15,8 @@ from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
+NORMALIZED = (".original", ".original1", "_orig", "_v")  # parameters of weight and spectral normalization
+
 
 class DepthStrategy(MaskedStrategy):
     """Base class of depth scaling: a block that a client lacks passes its input on.
@@ -61,6 +63,11 @@ class DepthStrategy(MaskedStrategy):
             return {}
         skips = torch.tensor([[block in self.absent_at(client) for block in self._blocks] for client in clients])
         return super().context(clients, slots) | {"skips": skips.to(self.bank.placement.compute)}
+
+    def masked_parameters(self, context: dict[str, Tensor]) -> dict[str, Tensor]:
+        """A skipped block still runs, so a weight that is divided by its norm has ones instead of zeros."""
+        parameters, masks = super().masked_parameters(context), self.parameters_in(context["mask"])
+        return parameters | {name: parameters[name] + ~masks[name] for name in masks if name.endswith(NORMALIZED)}
 
     @property
     def changes_loss(self) -> bool:
