@@ -104,3 +104,14 @@ def test_inco_skips_a_block_that_is_called_directly(group):
 def test_inco_skips_a_block_with_normalized_weights(norm):
     net = Net(lambda size: norm(nn.Linear(size, size)))
     assert (fit(fed.InCoStrategy, net, skipped=[[], ["middle"]])(X).argmax(dim=1) == Y).float().mean() > 0.8
+
+
+class FirstUncalled(Net):
+    def forward(self, x):
+        return self.head(self.middle(self.call(self.first, x)))
+
+
+@pytest.mark.parametrize("call", [directly, by_weight])
+def test_heterofl_warns_of_a_layer_that_bypasses_hooks(call):
+    with pytest.warns(UserWarning, match=r"\['first.weight'\] are not narrowed"):
+        fit(fed.HeteroFLStrategy, FirstUncalled(call=call))
