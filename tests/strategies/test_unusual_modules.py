@@ -115,3 +115,8 @@ class FirstUncalled(Net):
 def test_heterofl_warns_of_a_layer_that_bypasses_hooks(call):
     with pytest.warns(UserWarning, match=r"\['first.weight'\] are not narrowed"):
         fit(fed.HeteroFLStrategy, FirstUncalled(call=call))
+
+
+def test_fedins_scales_an_input_in_place_once():
+    calls = lambda layer, x: layer(x.div_(4)), lambda layer, x: layer(x / 4)
+    torch.testing.assert_close(*(fit(fed.FedInsStrategy, FirstUncalled(call=call))(X.clone()) for call in calls))

@@ -13,9 +13,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.second_pass import restored_modes, unlogged
+from lightning_fed.second_pass import copy_if_plain, restored_modes, unlogged
 from lightning_fed.strategies.personalized.head import HeadReached
 
 STEPS = ("training_step", "validation_step", "test_step", "predict_step")
@@ -72,7 +73,10 @@ class InstanceHooks:
             self._cosines = None
 
     def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._calls.append(Call(partial(method, *args, **kwargs)))
+        if self._is_querying:
+            return method(*args, **kwargs)
+        copies, named_copies = tree_map_only(Tensor, copy_if_plain, (args, kwargs))  # it may change its inputs in place
+        self._calls.append(Call(partial(method, *copies, **named_copies)))
         try:
             return method(*args, **kwargs)
         finally:
