@@ -120,3 +120,9 @@ def test_heterofl_warns_of_a_layer_that_bypasses_hooks(call):
 def test_fedins_scales_an_input_in_place_once():
     calls = lambda layer, x: layer(x.div_(4)), lambda layer, x: layer(x / 4)
     torch.testing.assert_close(*(fit(fed.FedInsStrategy, FirstUncalled(call=call))(X.clone()) for call in calls))
+
+
+@pytest.mark.parametrize("call", [directly, by_weight])
+def test_fedins_warns_of_a_layer_that_bypasses_hooks(call):
+    with pytest.warns(UserWarning, match=r"has not adapted \['middle'\]"):
+        fit(fed.FedInsStrategy, Net(call=call))

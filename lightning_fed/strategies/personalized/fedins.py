@@ -60,8 +60,10 @@ class FedInsStrategy(KeepingPool):
         return []
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
-        with self._pool.hooks.recording() as cosines:
+        with self._pool.hooks.recording(adapted := set[str]()) as cosines:
             output = step()
+        if cosines:
+            self._adapted = adapted.union(self._adapted or ())
         if output is not None and not cosines:
             rank_zero_warn(
                 "FedIns cannot train its keys, because the network ran without gradients. Activation checkpointing "

@@ -44,6 +44,8 @@ class InstanceHooks:
         dims: the dimension of each adapted layer's channels, by name.
     """
 
+    _adapted: set[str] | None = None
+
     def __init__(self, module: nn.Module, head: nn.Module, pool: Any, dims: Mapping[str, int]) -> None:
         self._module, self._head, self._pool = module, head, pool
         self._calls: list[Call] = []
@@ -64,13 +66,17 @@ class InstanceHooks:
                 vars(owner)[name] = update_wrapper(partial(self._call, method), method)
 
     @contextmanager
-    def recording(self) -> Iterator[list[Tensor]]:
-        """Collect, for each trained pass, the instances' sums of cosines with their keys ``[B]``."""
-        self._cosines = []
+    def recording(self, adapted: set[str]) -> Iterator[list[Tensor]]:
+        """Collect, for each trained pass, the instances' sums of cosines with their keys ``[B]``.
+
+        Args:
+            adapted: receives the names of the adapted layers that run.
+        """
+        self._cosines, self._adapted = [], adapted
         try:
             yield self._cosines
         finally:
-            self._cosines = None
+            self._cosines = self._adapted = None
 
     def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._is_querying:
@@ -123,6 +129,8 @@ class InstanceHooks:
     def _after_layer(self, name: str, dim: int, layer: nn.Module, args: tuple[Any, ...], output: Tensor) -> Tensor:
         if self._is_querying:
             return output
+        if self._adapted is not None:
+            self._adapted.add(name)
         scale, shift = self._pool.scale_and_shift(name, self._shares())
         if output.dim() < 2 or (len(output), output.shape[dim]) != scale.shape:
             raise ValueError(

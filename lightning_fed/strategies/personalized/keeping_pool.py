@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.strategies.personalized.instance_pool import InstancePool, entry_of
 from lightning_fed.strategies.personalized.instance_setup import (
     PoolSettings,
     packed_pool,
@@ -23,10 +25,26 @@ class KeepingPool(PersonalizedStrategy):
     """A new module has no pool, so it gets one before weights are loaded into it."""
 
     pool_settings: PoolSettings
+    _pool: InstancePool
+    _adapted: set[str] | None = None  # the layers that steps have adapted, once this rank has taken one
+
+    @override
+    def server_step(self, rows: Tensor) -> None:
+        if self._adapted is not None:
+            layers = dict(self._connected_module.named_modules())
+            self._adapted |= {f"{name}.out_proj" for name in layers if isinstance(layers[name], nn.MultiheadAttention)}
+            if missed := [name for name in layers if entry_of(name) in self._pool.scales and name not in self._adapted]:
+                self._adapted.update(missed)
+                rank_zero_warn(
+                    f"FedIns has not adapted {missed[:3]}, because no step has called them. Call them as layer(x), not "
+                    "through layer.forward or torch.nn.functional, or leave them out with layers=."
+                )
+        super().server_step(rows)
 
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
+        self._adapted = None
         if not (module := self._connected_module).strict_loading:
             rank_zero_warn(
                 f"{type(module).__name__} has strict_loading=False, so load_from_checkpoint and other strategies drop "
