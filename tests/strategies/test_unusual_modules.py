@@ -6,6 +6,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
@@ -126,3 +127,19 @@ def test_fedins_scales_an_input_in_place_once():
 def test_fedins_warns_of_a_layer_that_bypasses_hooks(call):
     with pytest.warns(UserWarning, match=r"has not adapted \['middle'\]"):
         fit(fed.FedInsStrategy, Net(call=call))
+
+
+class StoresHead(Net):
+    def __init__(self, stores):
+        super().__init__()
+        self.stores, self.stored, self.later = stores, deepcopy(self.head), nn.PReLU()
+
+    def on_train_epoch_end(self):
+        if self.stores:
+            self.stored = deepcopy(self.head)
+
+
+@pytest.mark.parametrize("make", [WeightAveraging, lambda: StochasticWeightAveraging(0.1, 1)])
+def test_fedins_averages_weights_beside_a_copy_of_its_head(make):
+    nets = [fit(fed.FedInsStrategy, StoresHead(stores), {"callbacks": [make()]}) for stores in (True, False)]
+    torch.testing.assert_close(*(net(X) for net in nets))

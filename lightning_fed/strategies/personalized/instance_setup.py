@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import glob
 import io
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy as shallow_copy
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -17,6 +18,7 @@ from torch.nn.modules.conv import _ConvNd
 from torch.optim.swa_utils import AveragedModel
 
 from lightning_fed._lightning import StochasticWeightAveraging, WeightAveraging, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_names
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
@@ -26,6 +28,7 @@ from lightning_fed.strategies.personalized.instance_pool import InstancePool, en
 
 POOL = "fedins_pool"  # its name inside the head, where optimizers that train the head find it
 AVERAGING = WeightAveraging, StochasticWeightAveraging
+PAIRING = "update_parameters", "transfer_weights", "_swap_models", "_copy_average_to_current"  # their methods
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
 
 
@@ -61,6 +64,26 @@ def averaged_copies(module: nn.Module) -> list[nn.Module]:
     callbacks = getattr(getattr(module, "_trainer", None), "callbacks", ())
     averages = [each._average_model for each in callbacks if isinstance(each, AVERAGING)]
     return [each.module if isinstance(each, AveragedModel) else each for each in averages if each is not None]
+
+
+def hide_copied_pools(module: nn.Module, patches: Patches) -> None:
+    """Keep weight averaging from seeing the pools of copied heads, which its own, older copy of the module lacks."""
+
+    def without_them(average: nn.Module, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        paired = {name for name, layer in average.named_modules() if POOL in layer._modules}
+        with Patches() as hidden:
+            for name, layer in [*module.named_modules()]:
+                if POOL in layer._modules and name not in paired:
+                    hidden.set(layer, "_modules", {key: each for key, each in layer._modules.items() if key != POOL})
+            return function(*args, **kwargs)
+
+    for callback in getattr(getattr(module, "_trainer", None), "callbacks", ()):
+        if isinstance(callback, AVERAGING) and (average := callback._average_model) is not None:
+            wrapper = partial(without_them, average.module if isinstance(average, AveragedModel) else average)
+            for owner in (callback, average):
+                patches.hide_from_copies(owner)
+                for name in filter(partial(hasattr, owner), PAIRING):
+                    patches.wrap(owner, name, wrapper)
 
 
 def channels_of(layer: nn.Module) -> tuple[int, int] | None:

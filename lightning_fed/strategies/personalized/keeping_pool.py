@@ -9,10 +9,12 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.personalized.instance_pool import InstancePool, entry_of
 from lightning_fed.strategies.personalized.instance_setup import (
     PoolSettings,
+    hide_copied_pools,
     packed_pool,
     pooled_head,
     unpack_pool,
@@ -40,6 +42,11 @@ class KeepingPool(PersonalizedStrategy):
                     "through layer.forward or torch.nn.functional, or leave them out with layers=."
                 )
         super().server_step(rows)
+
+    @override
+    def prepare(self, module: nn.Module) -> None:
+        hide_copied_pools(module, self._until_teardown.enter_context(Patches()))
+        super().prepare(module)
 
     @override
     def on_train_start(self) -> None:
