@@ -32,7 +32,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
-from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
+from lightning_fed.federation.exchange.update_clipping import MARGIN, UpdateClipping, norm_of_difference, scale_update_
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.consensus import mean_of_trained
 from lightning_fed.module_state.precision import state_dtype
@@ -246,15 +246,15 @@ class ServerStrategy(LocalWorkMixin):
 
     def _join_and_clip(self, messages: tuple[Tensor, ...], received: Tensor) -> tuple[Tensor, Tensor]:
         """Each client's clipped message ``[C, L]``, and the message of a zero update ``[L]``."""
-        whole, start = messages[0], received
-        if len(messages) > 1:
-            whole = torch.cat(messages, dim=1)
-            start = torch.cat([received, received.new_zeros(whole.shape[1] - len(received))])
-            bound = self.max_update_norm or 0.0
-            for slot in self.federation.contributing_slots if bound else ():
-                # A control variate is in other units than the update, so it only shrinks by the same factor.
-                whole[slot, len(received) :] *= bound / max(bound, norm_of_difference(messages[0][slot], received))
-        self.clip_updates(whole[:, : len(received)], received)
+        if len(messages) == 1:
+            self.clip_updates(messages[0], received)
+            return messages[0], received
+        whole, bound = torch.cat(messages, dim=1), (self.max_update_norm or 0.0) * (1 - MARGIN)
+        start = torch.cat([received, received.new_zeros(whole.shape[1] - len(received))])
+        for slot in self.federation.contributing_slots if bound else ():
+            # A control variate is in other units than the update, so it only shrinks by the same factor.
+            if (norm := norm_of_difference(messages[0][slot], received)) > bound:
+                scale_update_(whole[slot], start.to(whole.dtype), bound / norm)
         return whole, start
 
     def clip_updates(self, messages: Tensor, start: Tensor) -> None:
