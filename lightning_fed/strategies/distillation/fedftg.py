@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from lightning_fed.checks import check_counts, check_numbers
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.strategies.distillation.generator import NOISE, diversity_loss, generate, initial_generator
-from lightning_fed.strategies.distillation.network import checked_range, server_network
+from lightning_fed.strategies.distillation.network import check_inputs, checked_range, server_network
 from lightning_fed.strategies.distillation.teachers import TeacherStrategy, classification_loss, disagreement, ensemble
 from lightning_fed.strategies.untrained import trained_mask
 
@@ -50,9 +50,7 @@ class FedFTGStrategy(TeacherStrategy):
 
     def on_train_start(self) -> None:
         super().on_train_start()
-        if len(self.exchange.clients):
-            with server_network(self, self.input_range):  # rejects unsuitable inputs before the first step
-                pass
+        check_inputs(self, self.input_range)
 
     def after_averaging(self) -> None:
         n, teachers = self.upload_label_counts(), self.collect_models()
@@ -70,13 +68,11 @@ class FedFTGStrategy(TeacherStrategy):
             for _ in range(self.iterations):
                 y = torch.from_numpy(random.choice(K, BATCH_SIZE, p=totals / totals.sum())).to(n.device)
                 z = torch.from_numpy(random.normal(size=(BATCH_SIZE, NOISE))).to(n)
-                v = generate(theta, z, y, K).tanh()
-                t = torch.stack([network(teacher, v) for teacher in teachers])
+                t = network.of_each(teachers, v := generate(theta, z, y, K).tanh())
                 loss = classification_loss(t, y, alpha) - disagreement(network(student, v), t, alpha[:, y])
                 (theta.grad,) = torch.autograd.grad(loss + diversity_loss(z, v), theta)
                 adam.step()
-                v = generate(theta.detach(), z, y, K).tanh()
-                target = ensemble(torch.stack([network(teacher, v) for teacher in teachers]), alpha[:, y])
+                target = ensemble(network.of_each(teachers, v := generate(theta.detach(), z, y, K).tanh()), alpha[:, y])
                 for _ in range(STUDENT_STEPS):
                     (g,) = torch.autograd.grad(cross_entropy(network(student, v), target), x)
                     x.detach().sub_(trained_mask(self, x) * g, alpha=self.distill_lr)

@@ -61,6 +61,10 @@ class Network:
         with substituted(module, strategy.parameters_in(model.parameters) | strategy.buffers_in(model.buffers)):
             return strategy.head.read(module, batch, with_gradients=True).logits.to(inputs)
 
+    def of_each(self, models: list[Model], inputs: Tensor) -> Tensor:
+        """The same for several models, ``[models, B, K]``."""
+        return torch.stack([self(model, inputs) for model in models])
+
 
 @contextmanager
 def server_network(strategy: ClassAwareStrategy, input_range: tuple[float, float]) -> Iterator[Network]:
@@ -71,6 +75,13 @@ def server_network(strategy: ClassAwareStrategy, input_range: tuple[float, float
         seed_generators(derive_seed(Stream.SERVER, strategy.seed, strategy.round), module.device)
         example, _ = next(strategy._minibatches_of(strategy.exchange.clients[0]))
         yield Network(strategy, example, input_range)
+
+
+def check_inputs(strategy: ClassAwareStrategy, input_range: tuple[float, float]) -> None:
+    """Raise the errors of :class:`Network` before the first step."""
+    if len(strategy.exchange.clients):
+        with server_network(strategy, input_range):
+            pass
 
 
 def checked_range(input_range: tuple[float, float]) -> tuple[float, float]:

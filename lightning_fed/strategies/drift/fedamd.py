@@ -4,25 +4,22 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.strategies.drift.gradient_change import GradientChange, warn_if_stale
+from lightning_fed.strategies.drift.gradient_change import GradientChange, warn_if_inexact
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedAMDStrategy(ServerStrategy):
     """Miners: ``v <- v + g(y) - g(y')``, ``y <- y - eta v``, from v = G; y' is the y before, on the same minibatch.
 
-    An anchor stays at x, and its mean gradient there becomes V_i. G is the mean V_i of all N clients; so that each has
-    one, all are anchors in the first round.
+    An anchor stays at x, and its mean gradient there becomes V_i. G is the mean of all V_i. All start as anchors.
 
     Args:
         anchors: probability that a sampled client is an anchor. The authors' 0.2 is too low for small cohorts.
@@ -55,31 +52,24 @@ class FedAMDStrategy(ServerStrategy):
 
     def before(self, clients: Sequence[int]) -> tuple[Tensor, Tensor]:
         """y' of each of these clients, ``[M, P]``, and whether it is a miner, bool ``[M]``."""
-        slots = [self.bank.slot(client) for client in clients]
-        return self.last_y[slots], self.x.new_tensor(self.miners[[*clients], 0]) > 0
+        return self.last_y[[*map(self.bank.slot, clients)]], self.x.new_tensor(self.miners[[*clients], 0]) > 0
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
-        warn_if_stale(self, self.anchors)
+        warn_if_inexact(self, self.anchors)
         self.v = self.x.new_tensor(self.miners[exchange.present]) * self.G
         self.last_y = self.x.expand_as(self.v).clone()
-
-    def on_train_start(self) -> None:
-        super().on_train_start()
-        if any(rule.corrects for rule in self.local_rules):
-            rank_zero_warn("FedAMD accumulates the term of a local_rule over a round's steps. Move it into the loss.")
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         mines = g.new_tensor(self.miners[[*local.clients]])
         self.v[local.slots] += g
-        self.last_y[local.slots] = torch.where(mines > 0, y, self.x)
+        self.last_y[local.slots] = y.where(mines > 0, self.x)
         g.copy_(mines * self.v[local.slots])
 
     def server_step(self, rows: Tensor) -> None:
         sends, miners = np.isin(np.arange(self.num_clients), self.contributors), self.miners[:, 0]
         measured = self.here > self.x.new_tensor(self.miners[self.exchange.present])
-        change = torch.where(measured, self.v / self.steps - self.V_i, 0)
-        self.V_i += change
+        self.V_i += (change := (self.v / self.steps - self.V_i).where(measured, 0))
         self.G = self.G + self.exchange.upload_mean(change, (sends & ~miners) / self.num_clients)
         if (sends & miners).any():
             self.move_to(self.upload(rows, weights=sends & miners))

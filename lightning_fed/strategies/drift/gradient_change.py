@@ -16,10 +16,12 @@ from lightning_fed.strategies.server.server import ServerStrategy
 MAX_AGE = 10  # rounds; on Fashion-MNIST, 12.5 cost 10 points of accuracy and 50 cost 40
 
 
-def warn_if_stale(strategy: ServerStrategy, anchors: float) -> None:
-    """Warn before the first round if clients are too rarely anchors, which renew their stored gradients."""
+def warn_if_inexact(strategy: ServerStrategy, anchors: float) -> None:
+    """Warn before the first round of rules that add to the estimate, and if stored gradients are renewed too rarely."""
     if strategy.round > 0:
         return
+    if any(rule.corrects for rule in strategy.local_rules):
+        rank_zero_warn("FedAMD accumulates the term of a local_rule over a round's steps. Move it into the loss.")
     num_clients, rule = strategy.num_clients, strategy.participation
     cohorts = rule.forecast(MAX_AGE, num_clients, strategy.seed)
     size = sum(map(len, cohorts)) / len(cohorts) if cohorts else getattr(rule, "size", num_clients)
