@@ -143,3 +143,11 @@ class StoresHead(Net):
 def test_fedins_averages_weights_beside_a_copy_of_its_head(make):
     nets = [fit(fed.FedInsStrategy, StoresHead(stores), {"callbacks": [make()]}) for stores in (True, False)]
     torch.testing.assert_close(*(net(X) for net in nets))
+
+
+@pytest.mark.filterwarnings("error:finetune_epochs and")
+@pytest.mark.parametrize("option", [{"finetune_epochs": 2}, {"finetune_lr": 0.5}])
+def test_fine_tuning_options_without_fine_tuning_warn(option):
+    fit(fed.FedPerStrategy, Net(), new_clients=1, **option)
+    with pytest.warns(UserWarning, match="have no effect"):
+        fit(fed.FedPerStrategy, Net(), **option)

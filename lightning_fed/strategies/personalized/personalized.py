@@ -189,6 +189,11 @@ class PersonalizedStrategy(ServerStrategy):
     def on_train_start(self) -> None:
         super().on_train_start()
         trainer, fine_tunes = self._connected_module.trainer, self.federation.phases[-1].after_mix
+        if not (fine_tunes or self.new_clients) and (self.finetune_epochs, self.finetune_lr) != (1, None):
+            rank_zero_warn(
+                f"finetune_epochs and finetune_lr have no effect, because no client of {type(self).__name__} "
+                "fine-tunes in this fit. Remove them, or use FineTunedFedAvgStrategy."
+            )
         if fine_tunes and (trainer.max_steps > 0 or any(x.interval == "step" for x in trainer.lr_scheduler_configs)):
             rank_zero_warn(
                 "Fine-tuning counts as steps for max_steps and per-step schedulers, so the global model depends on how "
