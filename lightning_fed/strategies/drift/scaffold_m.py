@@ -10,6 +10,7 @@ from torch import Tensor
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.strategies.server.checks import warn_if_robust
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
@@ -25,7 +26,7 @@ class ScaffoldMStrategy(ServerStrategy):
     """
 
     shared, own, sent_down = ("c", "v"), ("c_i",), ("x", "v")
-    _sums_controls = needs_uniform_weights = needs_plain_steps = True
+    needs_uniform_weights = needs_plain_steps = True
     c: Tensor
     v: Tensor
     c_i: Tensor
@@ -34,6 +35,7 @@ class ScaffoldMStrategy(ServerStrategy):
     def __init__(self, beta: float = 0.1, **server: Any) -> None:
         check_numbers("(0, 1]", beta=beta)
         super().__init__(**server)
+        warn_if_robust(self)
         self.beta = beta
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:

@@ -39,11 +39,8 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
     weighting, privacy, server_optimizer = strategy.weighting, strategy.privacy, strategy.server_optimizer
     if privacy is not None:
         privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
-    if strategy.robust is not None and (strategy.looks_at_updates or strategy.client_means or strategy._sums_controls):
-        rank_zero_warn(
-            f"{type(strategy).__name__} also uses the clients' messages outside the robust aggregator, so one "
-            "Byzantine client can ruin the model, or training can stall without any. Use FedAvgStrategy with robust."
-        )
+    if strategy.looks_at_updates or strategy.client_means:
+        warn_if_robust(strategy)
     if strategy.sample_privacy is not None:
         load("sample_privacy.checks").reject(
             (not isinstance(weighting, str), f"weighting={weighting!r}, which may read data", "Use 'samples'"),
@@ -54,6 +51,14 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
             raise ValueError(f"weighting={weighting!r} may read whole models: use a name, or set shard_client=False.")
         if server_optimizer:
             load("sharding.module").check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])])
+
+
+def warn_if_robust(strategy: Any) -> None:
+    if strategy.robust is not None:
+        rank_zero_warn(
+            f"{type(strategy).__name__} also uses the clients' messages outside the robust aggregator, so one "
+            "Byzantine client can ruin the model, or training can stall without any. Use FedAvgStrategy with robust."
+        )
 
 
 def warn_of_clipping(strategy: Any) -> None:

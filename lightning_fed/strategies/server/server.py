@@ -92,7 +92,6 @@ class ServerStrategy(LocalWorkMixin):
     needs_plain_steps: ClassVar[bool] = False
     allows_momentum: ClassVar[bool] = False
     looks_at_updates: ClassVar[bool] = False
-    _sums_controls: ClassVar[bool] = False  # shared state contains a mean of own state, without being one
     _in_gradient: ClassVar[str] = ""  # what `correct` applies to the gradient, and clipping must not touch
     may_skip_updates: ClassVar[bool] = False
     is_plain_average: ClassVar[bool] = False
