@@ -79,7 +79,7 @@ class DepthStrategy(MaskedStrategy):
         with Patches() as hooks:
             for bypass in bypasses:
                 block = self.lightning_module.get_submodule(bypass.name)
-                hooks.wrap(block, "forward", bypass.forward)
+                hooks.set(block, "forward", bypass.around(block.forward))
                 hooks.enter_context(block.register_forward_pre_hook(bypass.before, with_kwargs=True))
                 hooks.enter_context(block.register_forward_hook(bypass.after))
             output = super().run_training_step(step, batch, context)
@@ -103,6 +103,10 @@ class Bypass:
     def __init__(self, name: str, skips: Tensor) -> None:
         self.name, self.skips = name, skips
         self.is_hooked = self.has_run = False
+
+    def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        """A closure, since a new ``partial`` in each step would recompile a compiled network."""
+        return lambda *args, **kwargs: self.forward(original, *args, **kwargs)
 
     def forward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """The same for ``block.forward(x)``, which runs no hooks."""

@@ -49,7 +49,7 @@ def read_inputs(
         unread.update(others)
         return original(*args, **kwargs)
 
-    with Patches() as patches:
+    with torch.compiler.set_stance("force_eager"), Patches() as patches:
         for name, layer in norms.items():
             patches.wrap(layer, "forward", partial(forward, name))
         head.read(module, batch)
