@@ -151,3 +151,15 @@ def test_fine_tuning_options_without_fine_tuning_warn(option):
     fit(fed.FedPerStrategy, Net(), new_clients=1, **option)
     with pytest.warns(UserWarning, match="have no effect"):
         fit(fed.FedPerStrategy, Net(), **option)
+
+
+def test_fedins_resumes_an_average_beside_a_copy_of_its_head(tmp_path):
+    def run(epochs, path=None):
+        trainer = silent_trainer(
+            fed.FedInsStrategy(num_clients=2, seed=0), max_epochs=epochs, callbacks=[WeightAveraging()]
+        )
+        trainer.fit(net := StoresHead(True), DataLoader(TensorDataset(X, Y), 32), ckpt_path=path)
+        return net
+
+    run(1).trainer.save_checkpoint(path := tmp_path / "run.ckpt")
+    assert run(2, path).trainer.strategy.round == 2

@@ -62,6 +62,10 @@ class KeepingPool(PersonalizedStrategy):
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         if (module := self.lightning_module) is not None and (head := pooled_head(checkpoint["state_dict"])):
             self.pool_settings.add_to(module, derive_seed(Stream.MODEL, self.seed), head)
+            if (
+                isinstance(checkpoint, dict) and (key := "current_model_state") in checkpoint
+            ):  # WeightAveraging loads it
+                checkpoint[key] = without_copied_pools(checkpoint[key], module)
             checkpoint = {**checkpoint, "state_dict": without_copied_pools(checkpoint["state_dict"], module)}
         super().load_model_state_dict(checkpoint, strict)
 
