@@ -6,7 +6,7 @@ import pytest
 import torch
 from site_runs import Net, metrics_of, run_sites, trainer_of, training_loader
 from torch.utils.data import DataLoader, TensorDataset
-from torchmetrics import MeanSquaredError, MetricCollection
+from torchmetrics import MeanSquaredError, MetricCollection, SumMetric
 from torchmetrics.classification import BinaryAUROC, BinaryF1Score, MulticlassAccuracy
 
 from lightning_fed import FedAvgStrategy
@@ -102,3 +102,29 @@ def hear(site):
 def test_a_metric_that_is_averaged_warns_once_with_the_fix(tmp_path):
     for exact, changed in run_sites((1, 1), tmp_path, hear):
         assert "BinaryAUROC(thresholds=200)" in exact and "unchanged result" in changed
+
+
+class Counted(Net):
+    def __init__(self):
+        super().__init__()
+        self.rows = SumMetric()
+
+    def validation_step(self, batch, batch_idx):
+        self.rows.update(len(batch[0]))
+
+    def on_validation_epoch_end(self):
+        self.log("synced", float(self.rows.sum_value), reduce_fx="sum", sync_dist=True)
+        self.log("unsynced", float(self.rows.sum_value), reduce_fx="sum")
+        self.log("object", self.rows)
+
+
+def count(site):
+    trainer = trainer_of(FedAvgStrategy(data="own"))
+    trainer.fit(Counted(), training_loader(site), DataLoader(TensorDataset(*rows_of(site)), 4))
+    return metrics_of(trainer)
+
+
+def test_sums_of_hooks_count_a_site_with_several_ranks_once(tmp_path):
+    for metrics in run_sites((1, 2), tmp_path, count):
+        for name in ("synced", "unsynced", "object"):
+            assert (metrics[name], metrics[f"{name}/site_1"]) == (40, 24)

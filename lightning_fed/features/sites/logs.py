@@ -100,7 +100,8 @@ class SiteLogs:
                 mine[name] = LogEntry(
                     reduction if reduction in REDUCTIONS else "mean", result.meta.prog_bar, result.meta.logger, False
                 )
-                mine[name].add(value.reshape(()).double(), self._samples / self.ranks.site.world_size)
+                copies = self.ranks.site.world_size if reduction == "sum" and is_synced(result) else 1
+                mine[name].add(value.reshape(()).double() / copies, self._samples / self.ranks.site.world_size)
         mine = merge_logs(self.ranks.site.gather_logs(mine))
         objects = {name: result.value for name, result in logged.items() if not result.is_tensor}
         everyone, merged, pooled = self._of_sites("hooks", mine, mine, objects)
@@ -143,6 +144,12 @@ class SiteLogs:
         for name, value in pooled.items():
             merged[name] = replace(merged[name], value=torch.tensor(value, dtype=torch.float64), weight=1.0)
         return everyone, merged, {*pooled}
+
+
+def is_synced(result: Any) -> bool:
+    """Whether Lightning's value of a logged name already covers all ranks of the site."""
+    sync = result.meta.sync
+    return bool(sync.should and not sync.rank_zero_only if result.is_tensor else result.value.sync_on_compute)
 
 
 def beside(everyone: dict[int, Logs], absent: set[int]) -> Logs:
