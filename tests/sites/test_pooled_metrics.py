@@ -6,7 +6,7 @@ import pytest
 import torch
 from site_runs import Net, metrics_of, run_sites, trainer_of, training_loader
 from torch.utils.data import DataLoader, TensorDataset
-from torchmetrics import MeanSquaredError, MetricCollection, SumMetric
+from torchmetrics import MaxMetric, MeanSquaredError, MetricCollection, SumMetric
 from torchmetrics.classification import BinaryAUROC, BinaryF1Score, MulticlassAccuracy
 
 from lightning_fed import FedAvgStrategy
@@ -128,3 +128,45 @@ def test_sums_of_hooks_count_a_site_with_several_ranks_once(tmp_path):
     for metrics in run_sites((1, 2), tmp_path, count):
         for name in ("synced", "unsynced", "object"):
             assert (metrics[name], metrics[f"{name}/site_1"]) == (40, 24)
+
+
+class TwoLoaders(Net):
+    def __init__(self):
+        super().__init__()
+        self.each = torch.nn.ModuleList(
+            torch.nn.ModuleDict({"score": BinaryAUROC(thresholds=50), "sum": SumMetric(), "max": MaxMetric()})
+            for _ in range(2)
+        )
+        self.common, self.reused, self.batches = BinaryF1Score(), BinaryAUROC(thresholds=50), ([], [])
+
+    def validation_step(self, batch, batch_idx, dataloader_idx):
+        self.batches[dataloader_idx].append(batch)
+        for name, metric in {**self.each[dataloader_idx], "common": self.common}.items():
+            metric.update(*batch[: 1 if name in ("sum", "max") else 2])
+            self.log(f"val/{name}", metric)
+
+    def on_validation_epoch_end(self):
+        for number, batches in enumerate(self.batches):
+            while batches:
+                self.reused.update(*batches.pop())
+            self.log(f"val/reused_{number}", self.reused.compute())
+            self.reused.reset()
+
+
+def score_two_loaders(strategy, *sites):
+    scores, targets = map(torch.cat, zip(*map(rows_of, sites)))
+    loaders = [DataLoader(TensorDataset(each, targets), 4) for each in (scores, 1 - scores)]
+    trainer = trainer_of(strategy)
+    trainer.fit(TwoLoaders(), training_loader(sites[0]), loaders)
+    return {name: value for name, value in metrics_of(trainer).items() if name.startswith("val/")}
+
+
+def score_two_loaders_at(site, options):
+    return score_two_loaders(FedAvgStrategy(data="own", ping_timeout=60, **options), site)
+
+
+@pytest.mark.parametrize("options", [{}, {"evaluate": "both"}, {"on_peer_loss": "drop"}], ids=str)
+def test_the_metrics_of_every_loader_are_pooled(options, tmp_path):
+    pooled = score_two_loaders("auto", 0, 1)
+    for metrics in run_sites((1, 2), tmp_path, score_two_loaders_at, options):
+        assert {name: metrics[name] for name in pooled} == pytest.approx(pooled, abs=1e-5)

@@ -58,7 +58,17 @@ class SiteEvaluation(Evaluation):
             self._samples += self._steps.batch_size(clients[-1], batch)
         return output
 
+    def _record_metrics(self) -> None:
+        if self._suffix:
+            entries = self.logs.entries.items()
+            self.sites.end_loader({name: entry for name, entry in entries if suffix_of(name) in ("", self._suffix)})
+
+    def publish(self) -> None:
+        self._record_metrics()
+        super().publish()
+
     def _end_loader(self, weight: int = 1) -> None:
+        self._record_metrics()
         super()._end_loader(self._samples or 1)
         self._samples, self._earlier_samples = 0, self._earlier_samples + self._samples
 

@@ -49,6 +49,15 @@ class SiteLogs:
         self._has_missed_epoch = False
         self._computed: list[Metric] = []
         self._published: set[str] = set()
+        self._of_loaders: dict[str, Metric] = {}
+
+    def end_loader(self, logs: Logs) -> None:
+        """Record the torchmetrics objects among the logs of one of several loaders, before the next updates them."""
+        for name, entry in logs.items():
+            if entry.metric_attribute is not None:
+                metric = self._of_loaders[name] = attrgetter(entry.metric_attribute)(self.module)
+                if metric.sync_on_compute and metric.update_called:
+                    self.pool.add(metric, name)
 
     def publish(self, logs: ClientLogs, samples: int, all_samples: int, *, has_missed_epoch: bool = False) -> None:
         """Log what the steps of all sites have logged; a collective call.
@@ -65,6 +74,7 @@ class SiteLogs:
         of_loader, self._samples = map(sum, zip(*counts))
         logs.publish_epoch(partial(self._gather, samples=max(of_loader, 1)))
         self.mark_combined(epoch_results(self.module).keys() - earlier)
+        self.pool.keeps_earlier = True
 
     def mark_combined(self, names: Iterable[str]) -> None:
         """Note that these names were logged from the reports gathered last, and must not be averaged again."""
@@ -74,7 +84,7 @@ class SiteLogs:
 
     def _gather(self, logs: Logs, samples: int) -> list[Logs]:
         site = self.ranks.site
-        mine, objects = merge_logs(site.gather_logs(logs)), {}
+        mine, objects, self._of_loaders = merge_logs(site.gather_logs(logs)), self._of_loaders, {}
         for name, entry in mine.items():
             if entry.metric_attribute is not None:
                 metric = objects[name] = attrgetter(entry.metric_attribute)(self.module)
@@ -82,6 +92,8 @@ class SiteLogs:
                 if isinstance(value := metric.compute(), Tensor) and value.numel() == 1:
                     entry.metric_attribute, entry.reduction = None, REDUCTION_OF.get(type(metric), "mean")
                     entry.add(value.reshape(()).double(), samples)
+            elif name in objects and (reduction := REDUCTION_OF.get(type(objects[name]))):
+                entry.value, entry.reduction = entry.result(), reduction
         everyone, merged, _ = self._of_sites("steps", mine, objects, objects)
         return [merged, beside(everyone, self.reports.absent)]
 

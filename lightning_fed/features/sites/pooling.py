@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -21,25 +22,37 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.watched_metrics import needs_pooling
 
 MAX_ELEMENTS = 2**17  # of a metric's states, which travel as text
+LABEL = " @ "
 State = dict[str, Tensor]
 Origins = dict[str, list[list[str]]]  # by logged name: the paths of the metrics that gave its value, and their keys
 
 
 class MetricPool:
-    """The metrics that this site has computed since the logs were last combined."""
+    """The metrics that this site has computed since the logs were last combined.
+
+    A metric's path names its latest state, and ``<path> @ <label>`` an earlier one.
+
+    Attributes:
+        keeps_earlier: whether a state is kept when its metric is computed again; steps may do that for each batch.
+    """
 
     def __init__(self, module: nn.Module, site: Ranks) -> None:
         self._module, self._site = module, site
         self._states: dict[str, State] = {}  # of this rank, by the metric's path in the module
         self._unpooled: dict[str, str] = {}  # the classes of those whose mean over sites would be wrong
         self._of_site: dict[str, State] = {}
+        self._repeats, self.keeps_earlier = Counter[str](), False
 
-    def add(self, metric: Metric) -> bool:
-        """Record a metric that is about to be computed, and return whether it can be pooled."""
+    def add(self, metric: Metric, logged_as: str = "") -> bool:
+        """Record a metric that is about to be computed, or was logged for a loader; tells whether it can be pooled."""
         path = next((name for name, part in self._module.named_modules() if part is metric), None)
         if path is None or not has_only_sums(metric):
             return False
-        self._states[path] = {name: getattr(metric, name).detach().cpu().clone() for name in metric._defaults}
+        if self.keeps_earlier and path in self._states:
+            self._states[f"{path}{LABEL}{self._repeats[path]}"] = self._states[path]
+            self._repeats[path] += 1
+        key = f"{path}{LABEL}{logged_as}" if logged_as else path
+        self._states[key] = {name: getattr(metric, name).detach().cpu().clone() for name in metric._defaults}
         if needs_pooling(metric):
             self._unpooled.setdefault(path, type(metric).__name__)
         return True
@@ -52,10 +65,13 @@ class MetricPool:
         results = [
             (path, *each) for path, state in self._of_site.items() for each in self._results(path, state).items()
         ]
+        labeled = {path.partition(LABEL)[2]: path for path in self._of_site}
 
         def is_origin(name: str, path: str, result: float) -> bool:
+            if name in objects and name in labeled:
+                return path == labeled[name]
             if name in objects:
-                return objects[name] is self._module.get_submodule(path)
+                return LABEL not in path and objects[name] is self._module.get_submodule(path)
             return math.isclose(values[name], result, rel_tol=1e-6) or (math.isnan(values[name]) and math.isnan(result))
 
         found = {
@@ -83,13 +99,14 @@ class MetricPool:
             candidates = [results.get(path, {}).get(key, math.nan) for path, key in sorted(origins_of_all)]
             if candidates and all(math.isclose(each, candidates[0], rel_tol=1e-6) for each in candidates):
                 pooled[name] = candidates[0]
-                self._unpooled |= {path: "" for path, _ in origins_of_all}
+                self._unpooled |= {unlabeled(path): "" for path, _ in origins_of_all}
         return pooled
 
     def clear(self) -> list[str]:
         """Returns the classes of the metrics that needed pooling, but whose results were not among the logs."""
         unpooled = [*filter(None, self._unpooled.values())]
         self._states, self._unpooled, self._of_site = {}, {}, {}
+        self._repeats, self.keeps_earlier = Counter(), False
         return unpooled
 
     def _total(self, parts: list[dict[str, dict[str, Any]]]) -> dict[str, State]:
@@ -97,7 +114,7 @@ class MetricPool:
         metrics, totals = dict(self._module.named_modules()), {}
         for path in sorted({path for part in parts for path in part}):
             states = [part[path] for part in parts if path in part]
-            names = getattr(metrics.get(path), "_defaults", {}).keys()
+            names = getattr(metrics.get(unlabeled(path)), "_defaults", {}).keys()
             if all(each.keys() == names for each in states):
                 terms = {name: [as_tensor(each[name]) for each in states] for name in names}
                 if all(len({term.shape for term in each}) == 1 for each in terms.values()):
@@ -106,7 +123,7 @@ class MetricPool:
 
     def _results(self, path: str, state: State) -> dict[str, float]:
         """The numbers that a metric computes from a state, by key or position."""
-        metric: Any = self._module.get_submodule(path)
+        metric: Any = self._module.get_submodule(unlabeled(path))
         with Patches() as patches, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the user's own call has shown them
             for name, value in state.items():
@@ -116,6 +133,10 @@ class MetricPool:
                 return numbers_in(type(metric).compute(metric))
             except Exception:  # then its values are averaged, with a warning
                 return {}
+
+
+def unlabeled(path: str) -> str:
+    return path.partition(LABEL)[0]
 
 
 def has_only_sums(metric: Metric) -> bool:
