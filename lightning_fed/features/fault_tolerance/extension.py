@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -26,7 +27,7 @@ from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, P
 from lightning_fed.federation.exchange.ranks import Result
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.nonfinite import settle_nonfinite_here
+from lightning_fed.federation.rounds.nonfinite import forget, nonfinite_error, nonfinite_slots
 
 
 class FaultTolerance(Extension):
@@ -116,7 +117,7 @@ class FaultTolerance(Extension):
         federation = self.federation
         if not self._is_current():
             return True
-        excluded = settle_nonfinite_here(federation)
+        excluded = restart_nonfinite(federation)
 
         def matrices() -> list[torch.Tensor]:
             return [
@@ -185,6 +186,24 @@ class FaultTolerance(Extension):
     def _with_peers(self, function: Callable[[Peers], Result]) -> Result:
         """Call a function on the first rank of this site, which alone has peers; the others get its result."""
         return self.federation.ranks.site.of_first(lambda: function(self._exchange.peers))
+
+
+def restart_nonfinite(federation: Federation) -> list[int]:
+    """Return this rank's clients that are not finite, or raise a RuntimeError if they may not be dropped.
+
+    They get the last consensus model, since no aggregation replaces what is personal.
+    """
+    bank = federation.bank
+    clients = [bank.present[slot] for slot in nonfinite_slots(federation)]
+    if clients and federation.policy.on_nonfinite == "raise":
+        raise nonfinite_error(federation, clients)
+    for client in clients:
+        warnings.warn(f"round {federation.round}: client {client} is not finite and restarts.", stacklevel=1)
+        parameters, buffers, _ = bank.consensus  # not finite either, if it was computed within this round
+        bank.rows.matrix[bank.slot(client)].copy_(parameters.nan_to_num(0, 0, 0))
+        bank.buffers.matrix[bank.slot(client)].copy_(buffers.nan_to_num(0, 0, -torch.inf))  # a mask keeps its entries
+        forget(federation, client)
+    return clients
 
 
 def skip_unless(condition: Callable[[], bool], skips: Callable[[Trainer], bool], trainer: Trainer) -> bool:
