@@ -99,6 +99,7 @@ class LiveFederation(Environment):
             self._main_store.value(f"bytes/{rank}", self._counts_of(rank), owner=rank) for rank in ranks
         ]
         self._suspects: set[int] = set()
+        self._dropped: set[tuple[int, int]] = set()  # the round of an average, and a client that it leaves out
         self._counted: dict[str, int] = {}
         self._tasks: dict[int, dict[int, Tensor]] = {}
         self._outbox: dict[tuple[Any, ...], tuple[dict[str, Any], list[Tensor]]] = {}
@@ -157,9 +158,12 @@ class LiveFederation(Environment):
             self._main_store.add("signs", 1)
 
     def trained(self, client: int, round: int, model: Tensor | None) -> None:
-        """A client has done its work; None if its model is of no use to anybody."""
+        """A client has done its work; without a model it returns the one it began with, as aggregators wait for it."""
         with self.events.changed:
-            self._tasks.get(round, {}).pop(client, None)
+            start = self._tasks.get(round, {}).pop(client, None)
+            if model is None:
+                self._dropped.add((round + 1, client))
+                model = start
         if model is not None:
             self.events.call(lambda: self.nodes[client].trained(round, model))
 
@@ -203,6 +207,8 @@ class LiveFederation(Environment):
             self._local.append((sender, receiver, message))
             return
         header, tensors = encode(sender, message)
+        if (message.round, sender) in self._dropped:
+            header["dropped"] = True
         if isinstance(message, ModelMessage):  # one message to a rank, however many of its clients should have it
             rank = self._host_of[receiver]
             key = (rank, sender, type(message), message.round, id(message.model))
@@ -220,6 +226,7 @@ class LiveFederation(Environment):
         self._tasks.setdefault(round, {})[client] = model
 
     def average(self, aggregator: int, round: int, models: dict[int, Tensor]) -> Tensor:
+        models = {sender: each for sender, each in models.items() if (round, sender) not in self._dropped} or models
         total = torch.zeros_like(self.newest[1], dtype=torch.float64)
         for sender in sorted(models):
             total += models[sender]
@@ -245,6 +252,8 @@ class LiveFederation(Environment):
             self._require_like_ours(message.model)
             if len(message.view.last_active) != self.layout.num_clients:
                 raise ValueError("a view of another federation")
+            if received.header.get("dropped"):
+                self._dropped.add((message.round, sender))
         for client in received.header["receivers"]:
             if client in self.nodes:
                 self._deliver(sender, client, message)

@@ -36,7 +36,7 @@ def diverge(site, name, on_peer_loss, options):
     return weights_of(module), metrics_of(trainer)
 
 
-@pytest.mark.parametrize("name", ["fedavg"])
+@pytest.mark.parametrize("name", ["fedavg", "modest"])
 def test_the_site_is_left_out_and_keeps_its_personalized_layers(name, tmp_path):
     options = {"own_parameters": ["head.*"], "float_buffers": "local"}
     runs = [run_sites((1, 1), tmp_path, diverge, name, mode, options) for mode in ("raise", "drop")]

@@ -82,12 +82,12 @@ def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: Joint
     for client in done:
         model = torch.cat(_parts_of(strategy, client)).cpu()
         is_finite = live.network.contents.are_finite(model)
-        live.trained(client, joint.round + 1, model if is_finite else None)
         if not is_finite and strategy.on_nonfinite == "raise":
             raise RuntimeError(
                 f"the model of client {client} is not finite at the end of round {joint.round}: lower the learning "
                 "rate or clip gradients, or set on_nonfinite='drop' to go on without it."
             )
+        live.trained(client, joint.round + 1, model if is_finite else None)
 
 
 def adopt_newest(strategy: FederatedStrategy, live: LiveFederation, models: Models, exchange: Exchange) -> None:
