@@ -170,3 +170,23 @@ def test_the_metrics_of_every_loader_are_pooled(options, tmp_path):
     pooled = score_two_loaders("auto", 0, 1)
     for metrics in run_sites((1, 2), tmp_path, score_two_loaders_at, options):
         assert {name: metrics[name] for name in pooled} == pytest.approx(pooled, abs=1e-5)
+
+
+class InPercent(Net):
+    def __init__(self):
+        super().__init__()
+        self.metric = 100 * BinaryF1Score()
+
+    def validation_step(self, batch, batch_idx):
+        self.metric.update(*batch)
+        self.log("percent", self.metric)
+
+
+def expect_warning(site):
+    loader = DataLoader(TensorDataset(*rows_of(site)), 4)
+    with pytest.warns(UserWarning, match="BinaryF1Score.*unchanged result"):
+        trainer_of(FedAvgStrategy(data="own"), 1).fit(InPercent(), training_loader(site), loader)
+
+
+def test_arithmetic_on_a_metric_that_steps_log_warns(tmp_path):
+    run_sites((1, 1), tmp_path, expect_warning)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torchmetrics import MaxMetric, Metric, MinMetric, SumMetric
+from torchmetrics.metric import CompositionalMetric
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.features.sites.pooling import MetricPool
@@ -49,6 +50,7 @@ class SiteLogs:
         self._has_missed_epoch = False
         self._computed: list[Metric] = []
         self._published: set[str] = set()
+        self._averaged: list[str] = []  # of steps: arithmetic on metrics, of which only the operands are noticed
         self._of_loaders: dict[str, Metric] = {}
 
     def end_loader(self, logs: Logs) -> None:
@@ -95,6 +97,8 @@ class SiteLogs:
             elif name in objects and (reduction := REDUCTION_OF.get(type(objects[name]))):
                 entry.value, entry.reduction = entry.result(), reduction
         everyone, merged, _ = self._of_sites("steps", mine, objects, objects)
+        means = {name for name, metric in objects.items() if isinstance(metric, CompositionalMetric)}
+        self._averaged = [name for name in differing(everyone) if name in means]
         return [merged, beside(everyone, self.reports.absent)]
 
     def combine_hooks(self, contributes: bool = True) -> list[str]:
@@ -130,9 +134,7 @@ class SiteLogs:
         for metric in self._computed:  # as Lightning does with metrics that it computes
             metric.reset()
         self._computed, self._published = [], set()
-        values = [(name, entry.result().float().item()) for logs in everyone.values() for name, entry in logs.items()]
-        counts = Counter(name for name, _ in sorted({*values}))
-        return [name for name, count in counts.items() if count > 1 and name not in pooled]
+        return [name for name in differing(everyone) if name not in pooled] + self._averaged
 
     def _of_sites(
         self, source: str, logs: Logs, computed: Iterable[str], objects: Mapping[str, Metric]
@@ -156,6 +158,12 @@ class SiteLogs:
         for name, value in pooled.items():
             merged[name] = replace(merged[name], value=torch.tensor(value, dtype=torch.float64), weight=1.0)
         return everyone, merged, {*pooled}
+
+
+def differing(everyone: dict[int, Logs]) -> list[str]:
+    """The names whose values differ between sites."""
+    values = {(name, entry.result().float().item()) for logs in everyone.values() for name, entry in logs.items()}
+    return [name for name, count in Counter(name for name, _ in sorted(values)).items() if count > 1]
 
 
 def is_synced(result: Any) -> bool:
