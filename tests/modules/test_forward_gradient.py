@@ -46,3 +46,11 @@ def test_it_trains_alone_and_with_clients() -> None:
         trainer = silent_trainer(strategy, max_epochs=3)
         trainer.fit(module, DigitsDataModule(num_clients=2, batch_size=64))
         assert trainer.callback_metrics["train/loss"] < 2.4
+
+
+def test_batchnorm_counts_a_minibatch_once():
+    network = nn.Sequential(nn.Flatten(), nn.BatchNorm1d(4), nn.Linear(4, 2))
+    module, images = ForwardGradient(model=network, num_classes=2, directions=3), torch.randn(5, 1, 2, 2)
+    module.log = lambda *args, **kwargs: None
+    assert estimate(module, [images, torch.tensor([0, 1, 1, 0, 1])]).all()
+    torch.testing.assert_close(network[1].running_mean, 0.1 * images.flatten(1).mean(dim=0))

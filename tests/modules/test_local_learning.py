@@ -322,3 +322,14 @@ def test_resuming_from_a_step_keeps_the_decay(step: int, tmp_path: Path) -> None
     fit(module("pool", **settings), epochs=1, enable_checkpointing=True, callbacks=[saver])
     trainer = fit(module("pool", **settings), ckpt_path=tmp_path / f"step={step}.ckpt")
     assert trainer.optimizers[0].param_groups[0]["lr"] == LR / 4
+
+
+def test_a_layer_after_a_block_may_work_in_place():
+    def gradient(inplace):
+        torch.manual_seed(0)
+        layers = nn.Conv2d(1, 4, 3), nn.ReLU(inplace), nn.Conv2d(4, 4, 3), nn.Flatten(), nn.Linear(64, 10)
+        module = LocalLearning(["0", "2"], model=nn.Sequential(*layers), input_shape=(1, 8, 8))
+        silent_trainer("auto", max_steps=1, limit_val_batches=0).fit(module, DigitsDataModule(num_clients=1))
+        return layers[0].weight.grad
+
+    assert torch.equal(gradient(True), gradient(False))

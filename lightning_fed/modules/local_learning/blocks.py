@@ -41,7 +41,7 @@ def cut(network: nn.Module, names: Sequence[str], learn: Callable[[int, Tensor, 
     def hook_of(number: int) -> Callable[..., Tensor]:
         def hook(module: nn.Module, inputs: Any, h: Tensor) -> Tensor:
             learn(number, inputs[0], h)
-            return h.detach()
+            return h.detach().clone()  # the next layer may work in place
 
         return hook
 
