@@ -155,22 +155,22 @@ def forget_fsdp(part: nn.Module, keys_before: set[str]) -> None:
 
 
 @torch.no_grad()
-def whole_state(state: Mapping[str, Any], sharding: Sharding, keeps: bool) -> dict[str, Any]:
+def whole_state(state: dict[str, Any], sharding: Sharding, keeps: bool) -> dict[str, Any]:
     """A ``state_dict`` with whole tensors on the host, on the rank that ``keeps`` them; a collective call."""
-    gathered = {}
+    gathered = copy.copy(state)  # with its `_metadata`
     for name, value in state.items():
         whole = whole_of(value.to(sharding.mesh.device_type) if is_sharded(value) else value)
         gathered[name] = whole.to(HOST) if keeps and is_sharded(value) else value
     return gathered
 
 
-def sharded_state(state: Mapping[str, Any], module: nn.Module, sharding: Sharding) -> dict[str, Any]:
+def sharded_state(state: dict[str, Any], module: nn.Module, sharding: Sharding) -> dict[str, Any]:
     """What a module, which may have sharded itself, can load of an ordinary ``state_dict``."""
     wanted = {name for name, value in module.named_parameters(remove_duplicate=False) if is_sharded(value)}
-    return {
-        name: sharding.distributed(sharding.part_of(value).contiguous(), value.shape) if name in wanted else value
-        for name, value in state.items()
-    }
+    loadable = copy.copy(state)
+    for name in wanted & state.keys():
+        loadable[name] = sharding.distributed(sharding.part_of(state[name]).contiguous(), state[name].shape)
+    return loadable
 
 
 def will_prune(callback: ModelPruning, max_epochs: int) -> bool:

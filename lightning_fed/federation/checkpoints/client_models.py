@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -34,6 +36,8 @@ class SavedModel(dict[str, Tensor]):
 
     def __init__(self, weights: Mapping[str, Tensor], checkpoint: Mapping[str, Any]) -> None:
         super().__init__(weights)
+        if metadata := getattr(weights, "_metadata", None):  # the layers' versions; loading writes into it
+            self._metadata = copy.deepcopy(metadata)
         left_out = ("state_dict", "optimizer_states", KEY)
         self.checkpoint = {key: value for key, value in checkpoint.items() if key not in left_out}
 
@@ -170,7 +174,9 @@ def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *
     peek(path_of(path))  # a checkpoint of a newer format is never replaced
     model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
-    DurableCheckpointIO().save_checkpoint({**kept, "state_dict": dict(model)}, str(path))
+    weights = OrderedDict(model)
+    vars(weights).update({key: value for key, value in vars(model).items() if key == "_metadata"})
+    DurableCheckpointIO().save_checkpoint({**kept, "state_dict": weights}, str(path))
 
 
 def client_models(

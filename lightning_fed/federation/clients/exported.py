@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -21,7 +22,9 @@ def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
     own = {*map(id, bank.parameters), *(id(place.stored) for place in bank.own.places.values())}
     named = bank.module.named_parameters(remove_duplicate=False)
     shared = {name for name, parameter in named if not (parameter.requires_grad or id(parameter) in own)}
-    return {name: value if name in shared else copied(value) for name, value in bank.module.state_dict().items()}
+    state = copy.copy(bank.module.state_dict())  # with `_metadata`, without which layers load as their oldest version
+    state.update({name: copied(value) for name, value in state.items() if name not in shared})
+    return state
 
 
 def is_exported_unchanged(bank: ClientBank, module: nn.Module, *, may_have_more: bool = False) -> bool:
