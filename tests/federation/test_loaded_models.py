@@ -38,3 +38,10 @@ def test_layers_load_as_the_version_that_was_saved(tmp_path):
     for state in (*(torch.load(each)["state_dict"] for each in tmp_path.glob("*.ckpt")), client_models(path)[1]):
         module.load_state_dict(state)
         assert module.layer.loaded_version == 3
+
+
+def test_a_client_model_that_torch_has_saved_loads_as_weights_only(tmp_path):
+    torch.save(model := client_models(saved(Classifier(), tmp_path))[1], tmp_path / "client.pt")
+    loaded = torch.load(tmp_path / "client.pt", weights_only=True)
+    torch.testing.assert_close(loaded, model)
+    assert loaded.checkpoint["epoch"] == 1

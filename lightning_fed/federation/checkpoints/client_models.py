@@ -41,6 +41,10 @@ class SavedModel(dict[str, Tensor]):
         left_out = ("state_dict", "optimizer_states", KEY)
         self.checkpoint = {key: value for key, value in checkpoint.items() if key not in left_out}
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """As a class that ``torch.load`` accepts, also without this package."""
+        return OrderedDict, (), vars(self), None, iter(self.items())
+
 
 class ClientModels(Mapping[int, SavedModel]):
     """The state dictionary of each client that has a row, for ``module.load_state_dict``.
