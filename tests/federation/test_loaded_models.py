@@ -45,3 +45,10 @@ def test_a_client_model_that_torch_has_saved_loads_as_weights_only(tmp_path):
     loaded = torch.load(tmp_path / "client.pt", weights_only=True)
     torch.testing.assert_close(loaded, model)
     assert loaded.checkpoint["epoch"] == 1
+
+
+def test_a_client_is_exported_under_the_name_of_its_run_with_another_suffix(tmp_path):
+    path = saved(Classifier(), tmp_path)
+    for client in (0, 1):
+        export_client(path, client, tmp_path / "run.pt")
+        torch.testing.assert_close(torch.load(tmp_path / "run.pt")["state_dict"], client_models(path)[client])

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoint
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
@@ -173,9 +173,10 @@ def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *
         raise ValueError(f"{str(checkpoint)!r} has no model of client {client!r}. Choose one of {choices[:20]}.")
     if named.get(str(client), index) != index:
         rank_zero_warn(f"Client {index} has the id {ids[index]!r}. For the id {client}, pass the string '{client}'.")
-    if directories_for(path_of(path)):
+    replaced = peek(path_of(path))  # a checkpoint of a newer format is never replaced
+    is_unreadable = not replaced and get_filesystem(path).exists(str(path))
+    if (KEY in replaced or is_unreadable) and directories_for(path_of(path)):
         raise ValueError(f"path={str(path)!r} is a federated checkpoint, which would be lost. Choose another file.")
-    peek(path_of(path))  # a checkpoint of a newer format is never replaced
     model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
     weights = OrderedDict(model)
