@@ -6,6 +6,7 @@ from federations import Classifier, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from marks import ignore_checkpoint_notices
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from lightning_fed import FedAvgStrategy, client_models, export_client
 
@@ -52,3 +53,36 @@ def test_a_client_is_exported_under_the_name_of_its_run_with_another_suffix(tmp_
     for client in (0, 1):
         export_client(path, client, tmp_path / "run.pt")
         torch.testing.assert_close(torch.load(tmp_path / "run.pt")["state_dict"], client_models(path)[client])
+
+
+class Renaming(Classifier):
+    def __init__(self, old, new=""):
+        super().__init__()
+        self.names = old, new
+        if old == "_orig_mod.":  # as torch.compile names it
+            self.net, inner = nn.Sequential(), self.net
+            self.net.add_module("_orig_mod", inner)
+        elif not old:
+            self.net[0] = checkpoint_wrapper(self.net[0])
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["state_dict"] = {key.replace(*self.names): each for key, each in checkpoint["state_dict"].items()}
+
+
+@pytest.mark.parametrize("removed", ["net.", "_orig_mod.", ""])
+def test_renamed_keys_hold_the_weights_of_the_client(removed, tmp_path):
+    torch.manual_seed(0)
+    expected = client_models(saved(Classifier(), tmp_path / "plain"))[1]
+    torch.manual_seed(0)
+    path = saved(module := Renaming(removed), tmp_path)
+    export_client(path, 1, tmp_path / "client.ckpt")
+    exported = torch.load(tmp_path / "client.ckpt")["state_dict"]
+    torch.testing.assert_close(exported, {key.replace(removed, ""): each for key, each in expected.items()})
+    module.load_state_dict(client_models(path)[1], strict=not removed)
+    torch.testing.assert_close([*module.state_dict().values()], [*expected.values()])
+
+
+def test_keys_that_cannot_be_matched_get_a_warning(tmp_path):
+    path = saved(Renaming("net.", "other."), tmp_path)
+    with pytest.warns(UserWarning, match="these hold the global model"):
+        client_models(path)

@@ -25,6 +25,8 @@ from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.selection import load
 
+CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."  # of activation checkpointing; in names, but in no state dict
+
 
 class SavedModel(dict[str, Tensor]):
     """A state dictionary that knows its checkpoint.
@@ -106,6 +108,30 @@ class ClientModels(Mapping[int, SavedModel]):
             for clients, state in block["clients"]
             for row, client in enumerate(clients)
         }
+        self._keys = self._renamed_keys()
+
+    def _renamed_keys(self) -> dict[str, str]:
+        """The file's keys by the module's names, where hooks have removed a wrapper's name or a common prefix."""
+        layers, weights = self._header["layers"], self._consensus
+        rows = [name for name, _ in layers["rows"] if not name.startswith(f"{AUXILIARY}.")]
+        names = {name for each in layers.values() for name, _ in each} | {*self._header["tied"]}
+        names.update(*(own for own, _ in self._own.values()))
+        prefixes = [name[: end + 1] for name in rows[:1] for end, letter in enumerate(name) if letter == "."]
+        for prefix in ["", *(each for each in prefixes if all(name.startswith(each) for name in rows))]:
+            keys = {}
+            for name in sorted(names - weights.keys()):
+                short = name.removeprefix(prefix).replace(CHECKPOINT_WRAPPER, "")
+                key = short if short in weights else short.replace("_orig_mod.", "")
+                if key in weights and key not in names:
+                    keys[name] = key
+            if not rows or any(name in weights or name in keys for name in rows):
+                return keys
+        if weights:
+            rank_zero_warn(
+                f"The checkpoint's state_dict has other keys than the module, such as {next(iter(weights))!r}, and "
+                f"these hold the global model. Load a client's weights by the module's names, such as {rows[0]!r}."
+            )
+        return {}
 
     def _reader_beside(self, path: Path) -> Callable[[str], dict[str, Any]]:
         directory, wrong = examine(path)
@@ -124,6 +150,7 @@ class ClientModels(Mapping[int, SavedModel]):
         if self._personal and client >= self._header.get("export_warning", [math.inf])[0]:
             rank_zero_warn(self._header.pop("export_warning")[1])
         model = SavedModel(self._consensus, self._consensus.checkpoint)
+        model.update({name: model[key] for name, key in self._keys.items()})
         for kind, layers in self._header["layers"].items():
             templates = [torch.empty(shape, device="meta") for _, shape in layers]
             place = client - start if kind == "counters" else slot  # which clients have without a row, too
@@ -143,6 +170,10 @@ class ClientModels(Mapping[int, SavedModel]):
         model.update(
             {name: model[first] for name, first in self._header["tied"].items() if {name, first} <= set(model)}
         )
+        for name, key in self._keys.items():
+            model[key] = model[name]
+            if CHECKPOINT_WRAPPER in name:  # which cannot load its own names
+                model[name.replace(CHECKPOINT_WRAPPER, "")] = model.pop(name)
         return model
 
     def __iter__(self) -> Iterator[int]:
@@ -179,7 +210,8 @@ def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *
         raise ValueError(f"path={str(path)!r} is a federated checkpoint, which would be lost. Choose another file.")
     model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
-    weights = OrderedDict(model)
+    renamed = {name.replace(CHECKPOINT_WRAPPER, "") for name in models._keys} - {*models._keys.values()}
+    weights = OrderedDict((key, value) for key, value in model.items() if key not in renamed)
     vars(weights).update({key: value for key, value in vars(model).items() if key == "_metadata"})
     DurableCheckpointIO().save_checkpoint({**kept, "state_dict": weights}, str(path))
 
