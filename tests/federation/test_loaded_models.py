@@ -3,7 +3,7 @@
 import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 from marks import ignore_checkpoint_notices
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -86,3 +86,25 @@ def test_keys_that_cannot_be_matched_get_a_warning(tmp_path):
     path = saved(Renaming("net.", "other."), tmp_path)
     with pytest.warns(UserWarning, match="these hold the global model"):
         client_models(path)
+
+
+class Scored(Classifier):
+    def validation_step(self, batch, batch_idx):
+        self.log("sum", self.net[0].weight.sum())
+
+
+class Editing(Scored):
+    def on_load_checkpoint(self, checkpoint):
+        checkpoint["state_dict"]["net.0.weight"].zero_()
+
+
+@pytest.mark.parametrize("kind", [Scored, Editing])
+def test_the_loaded_global_model_is_evaluated_beside_the_clients(kind, tmp_path):
+    path = saved(kind(), tmp_path, WeightAveraging())
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, evaluate="both"))
+    (scores,) = trainer.validate(module := kind(), loaders(clients(2))[1], path, verbose=False)
+    expected = torch.load(path)["state_dict"]["net.0.weight"] * (kind is Scored)
+    assert scores["sum"] == pytest.approx(float(expected.sum()))
+    assert torch.equal(module.net[0].weight, expected)
+    largest = max(float(model["net.0.weight"].sum()) for model in client_models(path).values())
+    assert scores["sum/clients_max"] == pytest.approx(largest)

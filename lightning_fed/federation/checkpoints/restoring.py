@@ -49,6 +49,22 @@ def restore_clients(
     if saved.unaveraged:
         edited = [*map(torch.logical_and, edited, edits(saved, saved.unaveraged, loaded))]
     take_over_loaded(federation, loaded, edited, begin)
+    if not fitting:
+        show_loaded(saved, federation, loaded)
+
+
+def show_loaded(saved: FederationCheckpoint, federation: Federation, loaded: list[Tensor]) -> None:
+    """Evaluate the global model that the module has loaded, which may be a moving average or edited."""
+    bank = federation.bank
+    vectors = federation.consensus.exchanged_part(bank.consensus) if saved.is_of_another_site else bank.consensus
+    for kind, rows, whole, vector, values in zip(("rows", "buffers"), bank.matrices, bank.consensus, vectors, loaded):
+        restored, stop = rows.rounded(whole).to(values), 0
+        for name, shape in saved.header["layers"][kind]:
+            start, stop = stop, stop + math.prod(saved.sharding.local_shape(shape) if kind == "rows" else shape)
+            is_same = torch.allclose(restored[start:stop], values[start:stop], 1e-6, 1e-6)  # also on other ranks
+            if name in saved.referenced and stop <= len(vector) and not is_same:
+                vector[start:stop] = values[start:stop]
+    bank.sync()
 
 
 @refusing_by_name
