@@ -7,6 +7,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 from marks import ignore_checkpoint_notices
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torchmetrics import SumMetric
 
 from lightning_fed import FedAvgStrategy, client_models, export_client
 
@@ -108,3 +109,23 @@ def test_the_loaded_global_model_is_evaluated_beside_the_clients(kind, tmp_path)
     assert torch.equal(module.net[0].weight, expected)
     largest = max(float(model["net.0.weight"].sum()) for model in client_models(path).values())
     assert scores["sum/clients_max"] == pytest.approx(largest)
+
+
+class Counting(Scored):
+    def __init__(self):
+        super().__init__()
+        self.validations = SumMetric()
+        self.validations.persistent(True)
+
+    def on_validation_epoch_end(self):
+        self.validations.update(float(not self.trainer.sanity_checking))
+
+
+@pytest.mark.parametrize("at_epoch_end", [False, True])
+def test_a_persistent_metric_keeps_the_validation_that_saved_it(at_epoch_end, tmp_path):
+    keep = ModelCheckpoint(tmp_path, save_on_train_epoch_end=at_epoch_end)
+    for epochs in (2, 3):
+        strategy = FedAvgStrategy(num_clients=2)
+        trainer = silent_trainer(strategy, callbacks=[keep], enable_checkpointing=True, max_epochs=epochs)
+        trainer.fit(module := Counting(), *loaders(clients(2)), ckpt_path=keep.best_model_path or None)
+    assert module.validations.compute() == 3

@@ -73,7 +73,11 @@ class RunningValues:
         if self.epoch_is_over:
             return None
         if self.module.trainer.validating:
-            return self._before_validation
+            if (before := self._before_validation) is None:
+                return None
+            # Else resuming would replace what validation has added to the `state_dict`, such as a best score.
+            kept = {name: state_of(metric) for name, metric in self._metrics() if any(metric._persistent.values())}
+            return before | {"metrics": before["metrics"] | kept}
         self.take()
         return self._now()
 
@@ -88,10 +92,7 @@ class RunningValues:
         return {
             "logs": {name: entry.to_plain() for name, entry in self.logs.entries.items()},
             "step": {name: entry.to_plain() for name, entry in self.logs.last_step.items()},
-            "metrics": {
-                name: {**metric._copy_state_dict(), "_update_count": metric._update_count}
-                for name, metric in self._metrics()
-            },
+            "metrics": {name: state_of(metric) for name, metric in self._metrics()},
             "callbacks": {callback.state_key: callback.running_sums() for callback in self._summing_callbacks()},
         }
 
@@ -130,6 +131,10 @@ class RunningValues:
     def _summing_callbacks(self) -> list[EpochSums]:
         callbacks: list[Callback] = self.module.trainer.callbacks  # type: ignore[attr-defined]
         return [callback for callback in callbacks if isinstance(callback, EpochSums)]
+
+
+def state_of(metric: Metric) -> dict[str, Any]:
+    return {**metric._copy_state_dict(), "_update_count": metric._update_count}
 
 
 def add_state(metric: Metric, state: dict[str, Any]) -> None:
