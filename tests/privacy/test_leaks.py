@@ -76,3 +76,13 @@ def test_reading_client_models_of_a_user_level_run_warns(tmp_path):
     trainer.save_checkpoint(tmp_path / "run.ckpt")
     with pytest.warns(UserWarning, match="no privacy noise"):
         ClientModels(tmp_path / "run.ckpt")
+
+
+def user_level(**options):
+    return fed.FedAvgStrategy(num_clients=2, weighting="uniform", privacy=fed.UserLevelPrivacy(**SETTINGS), **options)
+
+
+def test_personalized_parameters_in_a_user_level_model_warn():
+    trainer = silent_trainer(user_level(own_parameters="net.4.*"), max_epochs=1)
+    with pytest.warns(UserWarning, match="epsilon does not hold for own_parameters"):
+        trainer.fit(FastClassifier(norm=False), DataLoader(DATA, 4))

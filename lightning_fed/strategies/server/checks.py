@@ -87,6 +87,11 @@ def check_private_fit(strategy: Any, trainer: Trainer, earlier_rounds: int) -> N
     buffers = strategy.bank.buffers.width, strategy.bank.counters.width
     check_frozen(strategy.bank.named_parameters())
     warn_of_untrained(strategy, "The privacy noise")
+    if strategy.bank.num_shared < strategy.bank.rows.width:
+        rank_zero_warn(
+            "The reported epsilon does not hold for own_parameters: the evaluated and saved model has their mean over "
+            "clients, without clipping or noise. Remove own_parameters, or release only the other weights."
+        )
     check_buffers(*buffers, strategy.float_buffers, strategy.on_nonfinite)
     check_schedulers(
         strategy.lr_scheduler_configs,
