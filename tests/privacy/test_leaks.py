@@ -86,3 +86,26 @@ def test_personalized_parameters_in_a_user_level_model_warn():
     trainer = silent_trainer(user_level(own_parameters="net.4.*"), max_epochs=1)
     with pytest.warns(UserWarning, match="epsilon does not hold for own_parameters"):
         trainer.fit(FastClassifier(norm=False), DataLoader(DATA, 4))
+
+
+@pytest.mark.parametrize("persistent", [True, False])
+@pytest.mark.parametrize("strategy", [private, user_level])
+def test_a_saved_buffer_that_a_step_creates_warns(strategy, persistent, recwarn):
+    class Remembering(FastClassifier):
+        def training_step(self, batch, batch_idx):
+            self.mean = batch[0].mean(dim=0)
+            return super().training_step(batch, batch_idx)
+
+    module = Remembering(norm=False)
+    module.register_buffer("mean", None, persistent=persistent)
+    silent_trainer(strategy(), max_epochs=1).fit(module, DataLoader(DATA, 4))
+    assert any("'mean', which is saved with the weights" in str(each.message) for each in recwarn) == persistent
+
+
+def test_noise_on_a_layer_that_a_hook_has_frozen_warns():
+    class Freezing(FastClassifier):
+        def on_train_start(self):
+            self.net[0].requires_grad_(False)
+
+    with pytest.warns(UserWarning, match="privacy noise also changes .*net.0.bias"):
+        silent_trainer(user_level(), max_epochs=1).fit(Freezing(norm=False), DataLoader(DATA, 4))

@@ -383,6 +383,12 @@ class DPSGD(Extension):
                 "missing values, and the learning rate.",
                 stacklevel=1,
             )
+        if names := [name for name, place in self.federation.bank.own.places.items() if place.is_in_state_dict]:
+            warnings.warn(
+                f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon "
+                "holds only if it does not depend on training data. Register it as a buffer with persistent=False.",
+                stacklevel=1,
+            )
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
 
     def epsilons(self) -> np.ndarray:

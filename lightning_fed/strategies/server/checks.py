@@ -82,6 +82,17 @@ def allows_momentum(part: object) -> bool:
     return bool(nearest.get("allows_momentum"))
 
 
+def check_private_round(strategy: Any) -> None:
+    """Warn of what hooks and steps have changed since :func:`check_private_fit`."""
+    if names := [name for name, place in strategy.bank.own.places.items() if place.is_in_state_dict]:
+        rank_zero_warn(
+            f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon holds "
+            "only if it does not depend on training data. Register it as a buffer with persistent=False."
+        )
+    if frozen := [name for name, parameter in strategy.bank.named_parameters() if not parameter.requires_grad]:
+        warn_of_untrained(strategy, "The privacy noise", frozen)
+
+
 def check_private_fit(strategy: Any, trainer: Trainer, earlier_rounds: int) -> None:
     """Reject what user-level privacy would not cover, and announce the budget that the fit will spend."""
     buffers = strategy.bank.buffers.width, strategy.bank.counters.width

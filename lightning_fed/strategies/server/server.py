@@ -413,6 +413,8 @@ class ServerStrategy(LocalWorkMixin):
         return self.declares("is_plain_average") and is_plain and isinstance(self.aggregation, WeightedMean)
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
+        if self.privacy is not None:
+            checks.check_private_round(self)
         if self.averages_once and self.float_buffers == "mix" and self.bank.buffers.width:
             receive = partial(setattr, self, "server_buffers")
             exchange.upload_along(self.bank.buffers.matrix, self._shares(self._weights_in(None)), receive)
