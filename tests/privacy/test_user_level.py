@@ -16,7 +16,14 @@ from opacus.accountants.analysis.rdp import compute_rdp, get_privacy_spent
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from lightning_fed import AdaptiveClipping, DIFF2Strategy, FedAvgStrategy, UserLevelPrivacy, VirtualClock
+from lightning_fed import (
+    AdaptiveClipping,
+    DIFF2Strategy,
+    FedAvgStrategy,
+    FedHyperStrategy,
+    UserLevelPrivacy,
+    VirtualClock,
+)
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.data import ClientLoaders, FederatedDataset
 from lightning_fed.privacy import PoissonSample, Secret
@@ -346,3 +353,10 @@ def test_the_rounds_of_earlier_modules_survive_pickling():
     fits, first = pickle.loads(pickle.dumps((fits, first)))
     fits.switch_to(first, 1)
     assert fits.rounds == 3
+
+
+def test_the_private_mean_has_the_dtype_of_an_algorithms_state():
+    strategy = FedHyperStrategy(num_clients=3, weighting="uniform", privacy=private())
+    fit_privately(strategy, Classifier(norm=False, lr=0.0), 2)
+    first, second = (SECRET.noise(round, len(strategy.x)) * CLIP * NOISE / 3 for round in range(2))
+    assert strategy.a == pytest.approx(first @ second, abs=1e-5)

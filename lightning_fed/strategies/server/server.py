@@ -234,6 +234,8 @@ class ServerStrategy(LocalWorkMixin):
         results = [*result.split([message.shape[1] for message in messages])]
         if received is not x:
             results[0] = results[0] + (x - received)  # what clients did not receive is no update of theirs
+        if self.privacy is not None:  # its mean is in float64
+            results = [each.to(x.dtype) for each in results]
         return results[0] if len(messages) == 1 else results
 
     def as_uploaded(self, rows: Tensor, other: Tensor) -> tuple[Tensor, ...]:
