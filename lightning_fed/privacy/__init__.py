@@ -28,6 +28,8 @@ from lightning_fed.federation.plan.secret import Secret as Secret
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy as SampleLevelPrivacy
 from lightning_fed.privacy.adaptive_clipping import AdaptiveClipping as AdaptiveClipping
 
+_History = dict[tuple[float, int, int], int]  # rounds by their z, S and N
+
 
 class UserLevelPrivacy:
     """DP-FedAvg (McMahan, Ramage, Talwar, Zhang 2018): clipped updates, a fixed denominator, Gaussian noise.
@@ -108,10 +110,19 @@ class UserLevelPrivacy:
 
     def epsilon(self, rounds: int, cohort_size: int, num_clients: int) -> float:
         """What the accountant states after so many rounds; 0 before the first one."""
-        if rounds == 0:
-            return 0.0
-        orders, rdp = rdp_of_round(self.sampling, self.noise_multiplier, cohort_size, num_clients)
-        return float(accounting().rdp.compute_epsilon(orders, rounds * rdp, self.delta)[0])
+        return self._composed({(self.noise_multiplier, cohort_size, num_clients): rounds}) if rounds else 0.0
+
+    def _composed(self, history: _History) -> float:
+        found = [(rounds, *rdp_of_round(self.sampling, *kind)) for kind, rounds in history.items() if rounds > 0]
+        total = sum(rounds * rdp for rounds, _, rdp in found)
+        return float(accounting().rdp.compute_epsilon(found[0][1], total, self.delta)[0])
+
+    def _epsilon_with(self, history: _History, rounds: int, cohort_size: int, num_clients: int) -> float:
+        """After so many rounds in all; those that are not in the history have the present settings."""
+        present = self.noise_multiplier, cohort_size, num_clients
+        if others := {kind: count for kind, count in history.items() if kind != present and count}:
+            return self._composed(others | {present: rounds - sum(others.values())})
+        return self.epsilon(rounds, cohort_size, num_clients)
 
     def __repr__(self) -> str:
         text = f"clip={self.clip}, noise_multiplier={self.noise_multiplier}, clipping={self.clipping!r}"
@@ -270,7 +281,9 @@ def check_schedulers(
         )
 
 
-def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clients: int) -> None:
+def announce(
+    privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clients: int, history: _History | None = None
+) -> None:
     """Print what the planned rounds will cost, with the relation that epsilon is meant for; before the first step.
 
     Args:
@@ -278,6 +291,7 @@ def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clien
         rounds: below 1 if nobody knows.
         cohort_size: S.
         num_clients: N.
+        history: those of the rounds that are over, by their z, S and N.
 
     Raises:
         ValueError: if delta means nothing for so few clients, or if the noise is so small that there is no epsilon.
@@ -287,7 +301,7 @@ def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clien
             f"delta={privacy.delta} is not below 1/num_clients={1 / num_clients}: it would permit publishing all data "
             "of one client. Lower delta."
         )
-    epsilon = privacy.epsilon(max(rounds, 1), cohort_size, num_clients)
+    epsilon = privacy._epsilon_with(history or {}, max(rounds, 1), cohort_size, num_clients)
     if math.isinf(epsilon):
         raise ValueError(f"noise_multiplier={privacy.noise_multiplier} is so small that epsilon is infinite: raise it.")
     plan = f"epsilon={epsilon} at delta={privacy.delta} after {rounds} rounds"

@@ -360,3 +360,25 @@ def test_the_private_mean_has_the_dtype_of_an_algorithms_state():
     fit_privately(strategy, Classifier(norm=False, lr=0.0), 2)
     first, second = (SECRET.noise(round, len(strategy.x)) * CLIP * NOISE / 3 for round in range(2))
     assert strategy.a == pytest.approx(first @ second, abs=1e-5)
+
+
+@pytest.mark.parametrize(("num_clients", "noise"), [(8, 2.0), (3, 4.0)])
+def test_earlier_rounds_keep_their_cost_if_a_later_fit_has_more_clients_or_noise(num_clients, noise, tmp_path):
+    def new_strategy():
+        return FedAvgStrategy(2, weighting="uniform", privacy=private(sampling="poisson", noise_multiplier=2.0))
+
+    def expected(later):
+        orders = [*range(2, 64)]
+        rdp = compute_rdp(q=2 / 3, noise_multiplier=2.0, steps=2, orders=orders)
+        rdp += compute_rdp(q=2 / num_clients, noise_multiplier=noise, steps=later, orders=orders)
+        return pytest.approx(get_privacy_spent(orders=orders, rdp=rdp, delta=1e-3)[0], rel=0.01)
+
+    strategy, module, data = new_strategy(), Classifier(norm=False), loaders(clients(num_clients))[0]
+    fit_privately(strategy, module, 2)
+    strategy.privacy.noise_multiplier = noise
+    (trainer := silent_trainer(strategy, max_epochs=1)).fit(module, data)
+    assert strategy.epsilon() == expected(1)
+    trainer.save_checkpoint(path := tmp_path / "second.ckpt")
+    (resumed := new_strategy()).privacy.noise_multiplier = noise
+    silent_trainer(resumed, max_epochs=2).fit(module, data, ckpt_path=path)
+    assert resumed.epsilon() == expected(2)

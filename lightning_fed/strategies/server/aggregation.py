@@ -20,7 +20,7 @@ from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_u
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream
-from lightning_fed.privacy import SECRET_BYTES, Secret, SecretSample, UserLevelPrivacy
+from lightning_fed.privacy import SECRET_BYTES, Secret, SecretSample, UserLevelPrivacy, _History
 
 
 class Aggregation(ABC):
@@ -86,19 +86,24 @@ class EarlierFits:
     module: nn.Module | None = None
     rounds: int = 0
     totals: WeakKeyDictionary[nn.Module, int] = field(default_factory=WeakKeyDictionary)  # of the earlier modules
+    history: _History = field(default_factory=dict)  # with the current fit's rounds
+    histories: WeakKeyDictionary[nn.Module, _History] = field(default_factory=WeakKeyDictionary)
 
     def switch_to(self, module: nn.Module, current_round: int) -> None:
         """Add the current fit's rounds to its module's total, and continue from the total of ``module``."""
         if self.module is not None:
-            self.totals[self.module] = self.rounds + current_round
-        self.module, self.rounds = module, self.totals.get(module, 0)
+            self.totals[self.module], self.histories[self.module] = self.rounds + current_round, self.history
+        self.module, self.rounds, self.history = module, self.totals.get(module, 0), self.histories.get(module, {})
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "totals": dict(self.totals)}  # weak references cannot be pickled
+        """Weak references cannot be pickled."""
+        return {**vars(self), "totals": dict(self.totals), "histories": dict(self.histories)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        totals = {module: rounds for module, rounds in state["totals"].items() if module is not None}
-        vars(self).update(state, totals=WeakKeyDictionary(totals))
+        vars(self).update({"history": {}, **state})
+        for name in ("totals", "histories"):
+            known = {module: spent for module, spent in state.get(name, {}).items() if module is not None}
+            setattr(self, name, WeakKeyDictionary(known))
 
 
 class PrivateMean(Aggregation):
@@ -121,11 +126,16 @@ class PrivateMean(Aggregation):
     ) -> None:
         self.privacy, self.cohort_size = privacy, cohort_size
         self._federation, self._earlier = federation, earlier or EarlierFits()
-        self.clip = privacy.clip
+        self.clip, self._first_kind = privacy.clip, self._kind
         secret = Secret.draw(privacy.secret_seed)
         if self._earlier.rounds:  # a `secret_seed` must not repeat the noise of an earlier fit
             secret = Secret(secret.generator(Stream.PRIVACY, 0, self._earlier.rounds).bytes(SECRET_BYTES))
         self._keep_secret(federation.ranks.gather_plain(secret.key.hex())[0])
+
+    @property
+    def _kind(self) -> tuple[float, int, int]:
+        """What decides the cost of a round."""
+        return float(self.privacy.noise_multiplier), int(self.cohort_size), int(self._federation.num_clients)
 
     def _keep_secret(self, key: str) -> None:
         """Draw noise and cohorts from this secret from now on."""
@@ -137,6 +147,7 @@ class PrivateMean(Aggregation):
     def of(self, messages: Tensor, start: Tensor, weights: np.ndarray, federation: Federation) -> Tensor:
         privacy, clip, size = self.privacy, self.clip, self.cohort_size
         noise, multiplier = self._secret.noise(federation.round, len(start) + 1), privacy.noise_multiplier
+        self._earlier.history[self._kind] = self._earlier.history.get(self._kind, 0) + 1
         origin, mine = start.to(messages.dtype), [messages[slot] for slot in federation.contributing_slots]
         if (adaptive := privacy.adaptive_clipping) is not None:
             multiplier, count_noise = adaptive.split(multiplier, size)
@@ -160,10 +171,15 @@ class PrivateMean(Aggregation):
         return {} if self.privacy.adaptive_clipping is None else {"clip": self.clip}
 
     def state(self) -> dict[str, Any]:
-        return {"secret": self._secret.key.hex(), "earlier_rounds": self._earlier.rounds, **self.adapted}
+        state: dict[str, Any] = {"secret": self._secret.key.hex(), "earlier_rounds": self._earlier.rounds}
+        if self._earlier.history.keys() - {self._first_kind}:
+            state["history"] = [[*kind, rounds] for kind, rounds in self._earlier.history.items()]
+        return state | self.adapted
 
     def load_state(self, state: dict[str, Any]) -> None:
         self._keep_secret(state["secret"])
         self._earlier.rounds = state.get("earlier_rounds", 0)
+        saved = {(z, S, N): rounds for z, S, N, rounds in state.get("history", ())}
+        self._earlier.history = saved or {self._kind: self._earlier.rounds + self._federation.round}
         if self.adapted:
             self.clip = state["clip"]

@@ -348,7 +348,7 @@ class ServerStrategy(LocalWorkMixin):
 
     @override
     def _worker_results(self) -> dict[str, Any]:
-        return {**super()._worker_results(), "spent_rounds": self._spent_rounds}
+        return {**super()._worker_results(), "spent_rounds": self._spent_rounds, "spent": self._earlier_fits.history}
 
     @override
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
@@ -356,6 +356,7 @@ class ServerStrategy(LocalWorkMixin):
         if self.privacy is not None and trainer.state.fn == TrainerFn.FITTING:
             self._earlier_fits.switch_to(trainer.lightning_module, self.round)
             self._earlier_fits.rounds = results["spent_rounds"] - self.round
+            self._earlier_fits.history = results["spent"]
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         model = self.bank.consensus[0][: rows.shape[1]]
@@ -465,8 +466,8 @@ class ServerStrategy(LocalWorkMixin):
         """
         if self.privacy is None:
             return math.inf
-        rounds = self._spent_rounds if rounds is None else rounds
-        return self.privacy.epsilon(rounds, self.cohort_size, self.num_clients)
+        history, rounds = (self._earlier_fits.history, self._spent_rounds) if rounds is None else ({}, rounds)
+        return self.privacy._epsilon_with(history, rounds, self.cohort_size, self.num_clients)
 
     def measure(self, exchange: Exchange) -> dict[str, float]:
         if self.privacy is None:
