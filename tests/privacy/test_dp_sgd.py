@@ -342,3 +342,23 @@ def test_sites_equal_their_simulation_and_send_no_training_metrics(tmp_path):
         assert site_runs.distance(found, site_runs.weights_of(module)) < 1e-6
         assert epsilons == strategy.client_epsilons().tolist() and 1 < rounds == strategy.round < 9
         assert (tmp_path / f"site{site}/saved/budget-exhausted.ckpt").exists()
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+def test_parameters_that_a_hook_gives_to_the_optimizer_are_trained(replaces):
+    class Growing(FastClassifier):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.net[0].parameters(), lr=0.1)
+
+        def on_train_epoch_start(self):
+            if replaces:
+                self.trainer.optimizers = [super().configure_optimizers()]
+            else:
+                self.trainer.optimizers[0].add_param_group({"params": self.net[4].parameters()})
+
+    growing, whole = Growing(norm=False), FastClassifier(norm=False)
+    growing.load_state_dict(whole.state_dict())
+    for module in (growing, whole):
+        strategy = FedAvgStrategy(num_clients=2, sample_privacy=private(secret_seed=SEED))
+        silent_trainer(strategy, max_epochs=1).fit(module, DataLoader(samples(16), 4))
+    torch.testing.assert_close(weights(growing), weights(whole))

@@ -53,6 +53,7 @@ from lightning_fed.federation.plan.secret import Secret
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Usage, tensors_in
 from lightning_fed.second_pass import transferred, unlogged, untraced
@@ -165,8 +166,7 @@ class DPSGD(Extension):
         check_layers(module, local.bank.parameters)
         is_frozen = not all(parameter.requires_grad for parameter in local.bank.parameters)
         reject((is_frozen, "unfreezing parameters during a fit", "Unfreeze them before it"))
-        groups = module.trainer.optimizers[0].param_groups
-        parameters = [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
+        parameters = parameters_of(module.trainer.optimizers[0])
         self._local, self._gradients = local, SampleGradients(module, parameters, privacy.loss_reduction == "sum")
         owners = filter(has_transfer_hooks, [getattr(module.trainer, "datamodule", None)])
         self._transfer_generators = DataGenerators(*owners, skip=(Dataset, DataLoader))
@@ -223,6 +223,7 @@ class DPSGD(Extension):
         local, gradients, output = self._local, self._gradients, None
         new_step = partial(self._step_of, part, lambda batch: step(batch, *args, **kwargs))
         local.bank.rows.align()
+        gradients.select(parameters_of(local.module.trainer.optimizers[0]))  # a hook may have added some
         with gradients.guarded():
             if is_tried := self._needs_trial(part):
                 self._try_step(part, new_step)

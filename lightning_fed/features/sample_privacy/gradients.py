@@ -72,9 +72,20 @@ class SampleGradients:
     """
 
     def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], is_sum: bool) -> None:
-        self.module, self.parameters, self.is_sum = module, parameters, is_sum
+        self.module, self.is_sum = module, is_sum
         self._trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        layers, numbers = [*module.modules()], {id(parameter): number for number, parameter in enumerate(parameters)}
+        self.parameters: list[nn.Parameter] = []
+        self.vmap_copies = [1, 2]
+        self.select(parameters)
+
+    def select(self, held: Sequence[nn.Parameter]) -> None:
+        """Compute the gradients of the trainable ones among these parameters from now on."""
+        trainable = {*map(id, self._trainable)}
+        parameters = [parameter for parameter in held if id(parameter) in trainable]
+        if [*map(id, parameters)] == [*map(id, self.parameters)]:
+            return
+        self.parameters, layers = parameters, [*self.module.modules()]
+        numbers = {id(parameter): number for number, parameter in enumerate(parameters)}
         self._places: list[tuple[dict[str, Any], str, int]] = [
             (layer._parameters, name, numbers[id(parameter)])
             for layer in layers
@@ -83,7 +94,8 @@ class SampleGradients:
         ]
         self._metrics = [layer for layer in layers if isinstance(layer, Metric)]
         self._max_size = MAX_ENTRIES // sum(parameter.numel() for parameter in parameters)
-        self.vmap_copies = [1, 2] if self._max_size > 1 and not any(map(is_compiled, layers)) else []
+        if self._max_size <= 1 or any(map(is_compiled, layers)):
+            self.vmap_copies.clear()
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
