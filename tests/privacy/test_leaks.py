@@ -109,3 +109,21 @@ def test_noise_on_a_layer_that_a_hook_has_frozen_warns():
 
     with pytest.warns(UserWarning, match="privacy noise also changes .*net.0.bias"):
         silent_trainer(user_level(), max_epochs=1).fit(Freezing(norm=False), DataLoader(DATA, 4))
+
+
+def test_a_module_keeps_what_it_has_spent_while_another_one_trains():
+    strategy, module, spent = private(), FastClassifier(norm=False), []
+    for trained, epochs in (module, 1), (FastClassifier(norm=False), 2), (module, 1):
+        silent_trainer(strategy, max_epochs=epochs).fit(trained, DataLoader(DATA, 4))
+        spent.append(max(strategy.client_epsilons()))
+    assert spent[0] < spent[1] == spent[2]
+
+
+def test_a_budget_that_cannot_continue_warns():
+    strategy = fed.FedAvgStrategy(sample_privacy=fed.SampleLevelPrivacy(**SETTINGS, max_epsilon=4.0))
+    module = FastClassifier(norm=False)
+    for trained in (module, FastClassifier(norm=False)):
+        silent_trainer(strategy, max_epochs=1).fit(trained, DataLoader(clients(2), 4))
+    for num_clients in (2, 3):
+        with pytest.warns(UserWarning, match="has spent up to 3.473"):
+            silent_trainer(strategy, max_epochs=1).fit(module, DataLoader(clients(num_clients), 4))

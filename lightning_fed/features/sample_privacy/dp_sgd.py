@@ -7,16 +7,18 @@ import os
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_zero_info
+from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
@@ -81,6 +83,14 @@ class DPSGD(Extension):
         self.accountants = kind(privacy.noise_multiplier, privacy.delta)
         self._trained: LightningModule | None = None
         self._ledger: Ledger | None = None  # of the last fit at a site
+        self._spent: WeakKeyDictionary[LightningModule, Accountants] = WeakKeyDictionary()  # in earlier fits
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_spent": dict(self._spent)}  # weak references cannot be pickled
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        spent = {module: each for module, each in state.get("_spent", {}).items() if module is not None}
+        vars(self).update(state, _spent=WeakKeyDictionary(spent))
 
     # -------------------------------------------------------------------------------------------------------- set-up
 
@@ -112,12 +122,26 @@ class DPSGD(Extension):
 
     def reset(self, module: LightningModule) -> None:
         """A module that goes on training keeps what it has spent, also in a new Trainer or from other weights."""
-        if module is not self._trained:
-            self.accountants.reset(self.federation.num_clients)
+        self._set_aside()
+        self.accountants.reset(num_clients := self.federation.num_clients)
+        if (earlier := self._spent.get(module)) is not None:
+            epsilons, has_limit = earlier.epsilons(), self.privacy.max_epsilon or self.privacy.target_epsilon
+            if len(epsilons) == num_clients and (module is self._trained or not has_limit):
+                self.accountants.load_state(earlier.state())
+            elif epsilons.any() and module.trainer.ckpt_path is None:
+                rank_zero_warn(
+                    f"Epsilon starts from zero, although this module has spent up to {epsilons.max():.4g} in earlier "
+                    "fits. Add that and its delta, or keep one strategy and the same clients for each module."
+                )
         self._trained, self._has_clients = module, True
+
+    def _set_aside(self) -> None:
+        if self._trained is not None:
+            self._spent[self._trained] = deepcopy(self.accountants)
 
     def continue_with(self, accountants: Accountants, module: LightningModule) -> None:
         """Take over what other processes have spent on training a module."""
+        self._set_aside()
         self.accountants, self._trained = accountants, module
 
     @property
