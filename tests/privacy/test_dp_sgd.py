@@ -362,3 +362,20 @@ def test_parameters_that_a_hook_gives_to_the_optimizer_are_trained(replaces):
         strategy = FedAvgStrategy(num_clients=2, sample_privacy=private(secret_seed=SEED))
         silent_trainer(strategy, max_epochs=1).fit(module, DataLoader(samples(16), 4))
     torch.testing.assert_close(weights(growing), weights(whole))
+
+
+def test_a_later_fit_draws_new_noise_from_a_secret_seed_and_resumes(tmp_path):
+    def new_strategy():
+        return FedAvgStrategy(num_clients=2, sample_privacy=private(secret_seed=SEED))
+
+    strategy, module, data, moves = new_strategy(), FastClassifier(norm=False), DataLoader(samples(16), 4), []
+    for _ in range(2):
+        before = weights(module)
+        (trainer := silent_trainer(strategy, max_epochs=1)).fit(module, data)
+        moves.append((weights(module) - before).numpy())
+    assert abs(np.corrcoef(moves)[0, 1]) < 0.3
+    trainer.save_checkpoint(path := tmp_path / "second.ckpt")
+    trainer.fit_loop.max_epochs = 2
+    trainer.fit(module, data)
+    silent_trainer(new_strategy(), max_epochs=2).fit(resumed := FastClassifier(norm=False), data, ckpt_path=path)
+    assert torch.equal(weights(resumed), weights(module))

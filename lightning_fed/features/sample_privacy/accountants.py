@@ -33,6 +33,10 @@ class Accountants:
         """Count steps with the sampling rates ``1 / per_pass``."""
         self._steps = self._with(per_pass_N, steps_N)
 
+    def total_steps(self) -> int:
+        """Of all clients together."""
+        return sum(int(row.sum()) for row in self._steps.values())
+
     def _with(self, per_pass_N: np.ndarray, steps_N: np.ndarray) -> dict[int, np.ndarray]:
         counts = set(per_pass_N.tolist())
         return self._steps | {count: self._steps.get(count, 0) + steps_N * (per_pass_N == count) for count in counts}

@@ -51,7 +51,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
-from lightning_fed.federation.plan.secret import Secret
+from lightning_fed.federation.plan.secret import SECRET_BYTES, Secret
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
@@ -73,6 +73,8 @@ class DPSGD(Extension):
     Raises:
         ValueError: if an option of the strategy would void the guarantee.
     """
+
+    _earlier_steps = 0  # of the module's earlier fits, whose noise a `secret_seed` must not repeat
 
     def __init__(self, privacy: SampleLevelPrivacy, strategy: FederatedStrategy) -> None:
         check_kinds(SampleLevelPrivacy, sample_privacy=privacy)
@@ -96,6 +98,7 @@ class DPSGD(Extension):
 
     def connect(self, module: LightningModule) -> None:
         self._secret = Secret.draw(self.privacy.secret_seed)
+        self._seed_after(self._earlier_steps)
         self._is_exhausted = False
         self._has_side_effects = self._hooks_keep_state = False
         self._has_nonfinite: Tensor | bool = False
@@ -103,6 +106,12 @@ class DPSGD(Extension):
         self._tried: set[int] = set()
         self._steps, self._next_trial = 0, float(TRIED_CLIENTS)
         self._stepped: set[int] = set()  # in the present joint step
+
+    def _seed_after(self, steps: int) -> None:
+        """Change a seeded secret in place, since a loader may have it already."""
+        if self.privacy.secret_seed is not None:
+            first, self._earlier_steps = Secret.draw(self.privacy.secret_seed), steps
+            self._secret.key = first.generator(Stream.PRIVACY, steps).bytes(SECRET_BYTES) if steps else first.key
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         self._has_clients = False  # a `setup` hook may load the data before they and the checkpoint exist
@@ -134,6 +143,7 @@ class DPSGD(Extension):
                     "fits. Add that and its delta, or keep one strategy and the same clients for each module."
                 )
         self._trained, self._has_clients = module, True
+        self._seed_after(self.accountants.total_steps())
 
     def _set_aside(self) -> None:
         if self._trained is not None:
@@ -421,8 +431,10 @@ class DPSGD(Extension):
 
     def state(self) -> dict[str, Any]:
         """The accountants."""
-        return self.accountants.state()
+        return self.accountants.state() | ({"earlier_steps": self._earlier_steps} if self._earlier_steps else {})
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Inverse of :meth:`state`."""
+        state = dict(state)
+        self._seed_after(state.pop("earlier_steps", 0))
         self.accountants.load_state(state)

@@ -58,9 +58,9 @@ class PoissonDataset(JointDataset):
     """Loads a joint step with secret minibatches and secret augmentation, in this process or in a worker."""
 
     def __init__(self, clients: dict[int, ClientData], secret: Secret) -> None:
-        self.__clients, self.__secret, self.__seed = clients, secret, secret.seed(Stream.DATA)
+        self.__clients, self.__secret = clients, secret
         first = next(iter(clients.values())).dataset
-        super().__init__(first.data_of_user, first.collate_of_user, self.__seed, 0)
+        super().__init__(first.data_of_user, first.collate_of_user, secret.seed(Stream.DATA), 0)
 
     def __getitem__(self, plan: Any) -> Any:
         if not isinstance(plan, JointBatch):
@@ -75,7 +75,7 @@ class PoissonDataset(JointDataset):
         key = round, part.client, step
 
         def load(indices: Any, *subkey: int) -> Any:
-            seed = derive_seed(Stream.DATA, self.__seed, *key, *subkey)
+            seed = derive_seed(Stream.DATA, self.__secret.seed(Stream.DATA), *key, *subkey)
             return data.dataset.collated_with_seed(torch.tensor(indices, dtype=torch.int64), seed, round)
 
         chosen = data.indices[self.__secret.generator(Stream.SHUFFLE, *key).random(len(data.indices)) < data.rate]
