@@ -282,7 +282,7 @@ def check_schedulers(
 
 
 def announce(
-    privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clients: int, history: _History | None = None
+    privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clients: int, *, history: _History | None = None
 ) -> None:
     """Print what the planned rounds will cost, with the relation that epsilon is meant for; before the first step.
 

@@ -71,14 +71,14 @@ class SampleGradients:
         vmap_copies: the numbers of copies of a sample with which ``vmap`` has not failed yet.
     """
 
-    def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], is_sum: bool) -> None:
+    def __init__(self, module: nn.Module, parameters: Sequence[Any], is_sum: bool) -> None:
         self.module, self.is_sum = module, is_sum
         self._trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.parameters: list[nn.Parameter] = []
         self.vmap_copies = [1, 2]
         self.select(parameters)
 
-    def select(self, held: Sequence[nn.Parameter]) -> None:
+    def select(self, held: Sequence[Any]) -> None:
         """Compute the gradients of the trainable ones among these parameters from now on."""
         trainable = {*map(id, self._trainable)}
         parameters = [parameter for parameter in held if id(parameter) in trainable]

@@ -22,7 +22,7 @@ from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEnt
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.client_results import epoch_results
 
-REDUCTION_OF = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
+REDUCTION_OF: dict[type, str] = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
 ORIGINS = ""  # in a report, beside the logged names: see `MetricPool.origins`
 
 

@@ -54,24 +54,6 @@ def settle_nonfinite(federation: Federation) -> None:
         forget(federation, client)
 
 
-def settle_nonfinite_here(federation: Federation) -> list[int]:
-    """Find clients of this rank alone whose row is not finite: refuse to go on, or return them, for others to ignore.
-
-    Raises:
-        RuntimeError: naming the clients and the round.
-    """
-    bank, slots = federation.bank, nonfinite_slots(federation)
-    clients = [bank.present[slot] for slot in slots]
-    if clients and federation.policy.on_nonfinite == "raise":
-        raise nonfinite_error(federation, clients)
-    for slot, client in zip(slots, clients):
-        # Numbers that are not finite would get into other rows even with a weight of zero.
-        bank.rows.matrix[slot] = 0
-        bank.buffers.matrix[slot] = 0
-        forget(federation, client)
-    return clients
-
-
 def forget(federation: Federation, client: int) -> None:
     """Drop what a client keeps beside its row, if it does so on this rank: a restarted client begins afresh."""
     federation.bank.forget(client)

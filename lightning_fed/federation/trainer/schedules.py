@@ -43,7 +43,7 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
 
     def start(on_run_start: Callable[[], None]) -> None:
         nonlocal is_sized
-        if postponed is not None and postponed is trainer.fit_loop._data_fetcher:
+        if postponed is trainer.fit_loop._data_fetcher and postponed is not None:
             iter(postponed)
         on_run_start()
         by_user = is_sized

@@ -111,4 +111,6 @@ def check_private_fit(strategy: Any, trainer: Trainer, earlier_rounds: int) -> N
     )
     rounds = (trainer.max_epochs or 0) * int(strategy.rounds_per_epoch)  # -1: nobody knows
     rounds += earlier_rounds if rounds > 0 else 0
-    announce(strategy.privacy, rounds, strategy.cohort_size, strategy.num_clients, strategy._earlier_fits.history)
+    announce(
+        strategy.privacy, rounds, strategy.cohort_size, strategy.num_clients, history=strategy._earlier_fits.history
+    )
