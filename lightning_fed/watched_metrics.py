@@ -32,7 +32,8 @@ def watch_compute(notice: Callable[[Metric], None]) -> Patch:
     sync = Metric.sync
 
     def watched(self: Metric, *args: Any, **kwargs: Any) -> None:
-        if kwargs.get("should_sync", True) and self.update_called and self._defaults:
+        is_whole = kwargs.get("should_sync", True) if self.sync_on_compute else self._should_unsync
+        if is_whole and self.update_called and self._defaults:
             notice(self)
         sync(self, *args, **kwargs)
 
@@ -69,7 +70,8 @@ class SiteMeanWarning:
             self._checked.add(id(metric))
             if needs_pooling(metric):
                 name, is_curve = type(metric).__name__, getattr(metric, "thresholds", 0) is None
-                self.warn(name, f"Use its binned form, {name}(thresholds=200), which is pooled." if is_curve else POOL)
+                fix = f"Use its binned form, {name}(thresholds=200), which is pooled." if is_curve else POOL
+                self.warn(name, fix + " Remove sync_on_compute=False." * (not metric.sync_on_compute))
 
     def check_names(self, names: Iterable[str]) -> None:
         """Hooks have logged numbers, of which only the names tell what they are."""

@@ -190,3 +190,14 @@ def expect_warning(site):
 
 def test_arithmetic_on_a_metric_that_steps_log_warns(tmp_path):
     run_sites((1, 1), tmp_path, expect_warning)
+
+
+def expect_warning_without_syncing(site):
+    module, loader = InPercent(), DataLoader(TensorDataset(*rows_of(site)), 4)
+    module.metric = BinaryF1Score(sync_on_compute=False)
+    with pytest.warns(UserWarning, match="BinaryF1Score.*Remove sync_on_compute=False"):
+        trainer_of(FedAvgStrategy(data="own"), 1).fit(module, training_loader(site), loader)
+
+
+def test_a_metric_that_does_not_synchronize_warns(tmp_path):
+    run_sites((1, 1), tmp_path, expect_warning_without_syncing)

@@ -127,7 +127,7 @@ class Sites(Extension):
         trainer = self._logs.module.trainer
         is_evaluating = (trainer.evaluating or trainer.sanity_checking) and "evaluation" in vars(self._fit)
         logs = self._evaluation_logs if is_evaluating else self._logs
-        if not logs.pool.add(metric):
+        if not (metric.sync_on_compute and logs.pool.add(metric)):
             self._means.check_metric(metric)
 
     def _combine(self, logs: SiteLogs, contributes: bool = True) -> list[str]:
