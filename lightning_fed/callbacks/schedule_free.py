@@ -5,6 +5,7 @@ y the point at which gradients are taken, x the average that is evaluated; param
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import torch
@@ -104,8 +105,8 @@ class ScheduleFree(Callback):
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         is_training = not self._y
         self._evaluate(trainer, pl_module)
-        saved = checkpoint["state_dict"]
-        checkpoint["state_dict"] = {**saved, **{name: saved[name].clone() for name in self._y if name in saved}}
+        saved = checkpoint["state_dict"] = copy.copy(checkpoint["state_dict"])  # with the layers' versions
+        saved.update({name: saved[name].clone() for name in self._y if name in saved})
         checkpoint["callbacks"][self.state_key] = {"y": self._y}  # Lightning warns if it is resumed without us
         if is_training:
             self._train(trainer, pl_module)

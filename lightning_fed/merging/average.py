@@ -76,8 +76,9 @@ def weighted_sum(models: Models, weights: Mapping[Any, float] | None = None) -> 
             if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
                 part = weight * value.to(torch.promote_types(value.dtype, torch.float64))
                 total[key] = total[key].add_(part) if key in total else part
-    state = {key: in_place_of(value, total[key]) if key in total else value for key, value in first.items()}
-    return SavedModel(state, first.checkpoint)
+    state = SavedModel(first, first.checkpoint)
+    state.update({key: in_place_of(value, total[key]) for key, value in first.items() if key in total})
+    return state
 
 
 def in_place_of(value: Tensor, mean: Tensor) -> Tensor:

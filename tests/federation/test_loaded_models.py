@@ -10,6 +10,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torchmetrics import SumMetric
 
 from lightning_fed import FedAvgStrategy, client_models, export_client
+from lightning_fed.merging.average import weighted_sum
 
 pytestmark = ignore_checkpoint_notices
 
@@ -129,3 +130,32 @@ def test_a_persistent_metric_keeps_the_validation_that_saved_it(at_epoch_end, tm
         trainer = silent_trainer(strategy, callbacks=[keep], enable_checkpointing=True, max_epochs=epochs)
         trainer.fit(module := Counting(), *loaders(clients(2)), ckpt_path=keep.best_model_path or None)
     assert module.validations.compute() == 3
+
+
+def test_an_average_keeps_the_versions_of_layers(tmp_path):
+    module = Versioned()
+    module.load_state_dict(weighted_sum(client_models(saved(Versioned(), tmp_path))))
+    assert module.layer.loaded_version == 3
+
+
+class WithExtraState(Classifier):
+    def training_step(self, batch, batch_idx):
+        self.shift = batch[0].mean()
+        return super().training_step(batch, batch_idx)
+
+    def get_extra_state(self):
+        return getattr(self, "shift", None)
+
+
+def test_extra_state_that_may_differ_between_clients_gets_a_warning(tmp_path):
+    models = client_models(saved(WithExtraState(), tmp_path))
+    with pytest.warns(UserWarning, match="'_extra_state' is that of the global model.*'shift'"):
+        models[1]
+
+
+def test_evaluating_a_weight_average_leaves_the_clients_their_models(tmp_path):
+    path, module = saved(Scored(), tmp_path, WeightAveraging()), Scored()
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, evaluate="both"))
+    first = trainer.validate(module, loaders(clients(2))[1], ckpt_path=path, verbose=False)
+    assert trainer.validate(module, loaders(clients(2))[1], verbose=False) == first
+    assert first[0]["sum/clients_min"] < first[0]["sum/clients_max"]

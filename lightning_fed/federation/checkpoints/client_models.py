@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -166,6 +166,7 @@ class ClientModels(Mapping[int, SavedModel]):
                     model[name] = tensor
         own, place = self._own.get(client, ({}, 0))
         model.update(parts_of({name: values for name, values in own.items() if name in model}, [place])[0])
+        warn_of_extra_state(model, own)
         # Buffers that are not saved are in no state dictionary.
         model.update(
             {name: model[first] for name, first in self._header["tied"].items() if {name, first} <= set(model)}
@@ -181,6 +182,17 @@ class ClientModels(Mapping[int, SavedModel]):
 
     def __len__(self) -> int:
         return len(self._clients)
+
+
+def warn_of_extra_state(model: SavedModel, own: Iterable[str]) -> None:
+    """``get_extra_state`` was called for the global model only, but may return values that each client has."""
+    for name in sorted({*own} - model.keys()):
+        if (key := f"{name.rpartition('.')[0]}._extra_state".lstrip(".")) in model:
+            rank_zero_warn(
+                f"A client's {key!r} is that of the global model, although it has its own {name!r}. If predictions "
+                "depend on that value, keep it in a buffer and train with float_buffers='local'."
+            )
+            return
 
 
 def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *, weights_only: bool = True) -> None:
