@@ -26,7 +26,6 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import SAME_MODEL, compare_optimizers, model_facts, require_agreement
 from lightning_fed.federation.module.auxiliary import Auxiliary, join_auxiliary
-from lightning_fed.federation.module.initial_model import broadcast_module, common_tensors
 from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.module.memory_format import kept_memory_format
 from lightning_fed.federation.module.rnn_dropout import layerwise_rnn_dropout
@@ -230,6 +229,8 @@ class ClientSetup:
         return is_exported_unchanged(self.federation.bank, module, may_have_more=evaluates_clients)
 
     def _common_tensors(self, module: LightningModule) -> dict[str, Tensor]:
+        from lightning_fed.federation.module.initial_model import common_tensors  # a single rank compares nothing
+
         return common_tensors(module)
 
     def _continues(self, module: LightningModule) -> bool:
@@ -244,6 +245,8 @@ class ClientSetup:
 
     def _start_alike(self, module: LightningModule, fitting: bool, resumes: bool) -> None:
         if self.federation.ranks.world_size > 1:
+            from lightning_fed.federation.module.initial_model import broadcast_module
+
             broadcast_module(module, self.federation.ranks)
 
     def _compare_training(self, trainer: Trainer) -> None:
