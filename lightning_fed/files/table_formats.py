@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate, filterfalse, islice, zip_longest
+from itertools import filterfalse, islice, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +16,13 @@ import pyarrow as pa
 import pyarrow.parquet
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.files.columns import BLOCK, USUAL_MISSING, read_columns
+from lightning_fed.files.columns import BLOCK, USUAL_MISSING
 from lightning_fed.files.compressed import COMPRESSED_SUFFIXES, check_decompressed_size, decompress
+from lightning_fed.files.csv_table import by_name, first_full_row, is_comment, read_csv
 from lightning_fed.files.encodings import Lines, check_file_size, read_chunks
 from lightning_fed.files.folders import list_folder, warn_of_skipped
 from lightning_fed.files.joined_table import join_tables
-from lightning_fed.files.rows import LOOKAHEAD, PARQUET_SUFFIXES, SEPARATORS, QuoteError, Row, check_width, split_rows
+from lightning_fed.files.rows import LOOKAHEAD, PARQUET_SUFFIXES, Row, check_width
 from lightning_fed.files.table import Table
 from lightning_fed.files.table_paths import (
     BINARY_SUFFIXES,
@@ -35,12 +35,6 @@ from lightning_fed.files.table_paths import (
 from lightning_fed.files.values import is_path_list
 from lightning_fed.files.workbooks import EXCEL_SUFFIXES, Cells, read_sheet, split_sheet
 
-LONG_ROW, LONG_ROWS = 800, 10  # the search for the header ends when rows of so many characters lead by so many
-SKIPPED_ROW = "a row that begins with # is skipped as a comment. If it is a sample, put another column first."
-JOINED_ROWS = (
-    "a field that begins with a quotation mark takes in the following rows. If the mark is part of the text, pass "
-    "pandas.read_table(path, quoting=csv.QUOTE_NONE) instead of the file."
-)
 Columns = dict[str, pa.ChunkedArray]
 
 
@@ -65,10 +59,10 @@ def as_table(source: Any, name: str, *, client_column: str | None = None) -> Tab
         levels = [level for level in source.index.names if level is not None and level not in source.columns]
         source = source.reset_index(levels) if levels else source
         columns = [_column(values, str(column), name) for column, values in source.items()]
-        return Table(_by_name([*map(str, source.columns)], columns, name), name)
+        return Table(by_name([*map(str, source.columns)], columns, name), name)
     if hasattr(source, "__arrow_c_stream__"):
         source = pa.table(source)
-        return Table(_by_name(source.column_names, source.columns, name), name)
+        return Table(by_name(source.column_names, source.columns, name), name)
     with suppress(TypeError, LookupError):
         if isinstance(source[0], Mapping):
             return Table(_of_records((source[row] for row in range(len(source))), name), name)
@@ -154,14 +148,14 @@ def _read_file(path: Path, where: str) -> Table:
             raise ValueError(f"{where} holds a {suffix} file. Unpack it first.")
     if suffix == ".json":
         return _read_json(content, where)
-    return (_read_json_lines if suffix in (".jsonl", ".ndjson") else _read_csv)(Lines(content, where))
+    return (_read_json_lines if suffix in (".jsonl", ".ndjson") else read_csv)(Lines(content, where))
 
 
 def _of_cells(cells: Cells, where: str) -> Table:
     texts = (Row(line, ["" if cell is None else str(cell) for cell in row]) for line, row in cells.items())
-    if not (rows := [*filterfalse(_is_comment, texts)]):
+    if not (rows := [*filterfalse(is_comment, texts)]):
         return Table({}, where)
-    header = _first_full_row(rows[:LOOKAHEAD])
+    header = first_full_row(rows[:LOOKAHEAD])
     rows = [row for row in rows if row.line > header.line]
     for row in rows:
         check_width(row, header, where)
@@ -172,7 +166,7 @@ def _of_cells(cells: Cells, where: str) -> Table:
             columns.append(_column([None if value in missing else value for value in values], name, where))
         else:
             columns.append(pa.chunked_array([["" if value is None else str(value) for value in values]], pa.string()))
-    named = _by_name(header.fields, columns, f"{where}, line {header.line}")
+    named = by_name(header.fields, columns, f"{where}, line {header.line}")
     return Table(named, where, np.array([row.line for row in rows]))
 
 
@@ -183,76 +177,6 @@ def read_parquet(path: Path, where: str) -> Table:
     except (pa.ArrowException, OSError):
         raise ValueError(f"{where} cannot be read as Parquet. Check that the file is complete.") from None
     return as_table(table.select([name for name in table.column_names if not name.startswith("__index_level_")]), where)
-
-
-def _read_csv(lines: Lines) -> Table:
-    where = lines.where
-    separator, header = _find_header(lines)
-    skipped, joined = [], []
-
-    def is_data(row: Row) -> bool:
-        if _is_comment(row):
-            if row.width >= len(header.fields) and _may_be_sample(row):
-                skipped.append(row.line)
-            return False
-        if separator == "\t" and any(0 < each.count("\n") * (row.width - 1) == each.count("\t") for each in row.fields):
-            joined.append(row.line)
-        check_width(row, header, where)
-        if row.width < len(header.fields):
-            raise ValueError(
-                f"{where}, line {row.line}: {row.width} fields, but line {header.line} has {len(header.fields)} "
-                "columns. Complete the row, or remove it."
-            )
-        return True
-
-    columns, numbers = read_columns(lines, separator, header, is_data)
-    _warn_of_lines(where, skipped, SKIPPED_ROW)
-    _warn_of_lines(where, joined, JOINED_ROWS)
-    table = Table(_by_name(header.fields, columns, f"{where}, line {header.line}"), where, numbers, separator)
-    first = columns[0][-1].as_py()
-    if (
-        first.casefold() in ("total", "totals", "sum", "grand total")
-        and columns[0].index(first).as_py() == len(table) - 1
-    ):
-        raise ValueError(f"{where}, line {numbers[-1]}: the last row is a total, not a sample. Remove it.")
-    return table
-
-
-def _is_comment(row: Row) -> bool:
-    """A row that begins with an id such as ``#12`` is not one."""
-    return row.is_comment and (len(row.fields) == 1 or row.fields[0].startswith("# "))
-
-
-def _may_be_sample(comment: Row) -> bool:
-    return len(comment.fields) > 1 or bool(comment.fields[0][1:2].strip())
-
-
-def _warn_of_lines(where: str, lines: Sequence[int], problem: str) -> None:
-    if lines:
-        rank_zero_warn(f"{where}, line {lines[0]}{f' and {len(lines) - 1} more' * (len(lines) > 1)}: {problem}")
-
-
-def _find_header(lines: Lines) -> tuple[str, Row]:
-    """The separator that splits most rows, and the first row that is more than a title."""
-    samples: dict[str, list[Row]] = {separator: [] for separator in SEPARATORS}
-    leads = accumulate(1 if len(line) > LONG_ROW else -1 for line in islice(lines, LOOKAHEAD))
-    count = next((number for number, lead in enumerate(leads) if lead > LONG_ROWS), LOOKAHEAD)
-    for separator, rows in samples.items():
-        with suppress(QuoteError):  # quotes need not match under the wrong separator
-            rows.extend(islice(filterfalse(_is_comment, split_rows(lines, separator, lines.where)), count))
-    if not any(samples.values()):
-        raise ValueError(f"{lines.where} has no rows. Give it a header and one row per sample.")
-
-    def regular_rows(separator: str) -> int:
-        return max(Counter(row.width for row in samples[separator] if row.width > 1).values(), default=0)
-
-    separator = max(filter(samples.get, SEPARATORS), key=regular_rows)
-    return separator, _first_full_row(samples[separator])
-
-
-def _first_full_row(rows: Sequence[Row]) -> Row:
-    width = Counter(len(row.fields) for row in rows).most_common(1)[0][0]
-    return next((row for row in rows if 2 * sum(map(bool, row.fields)) > width), rows[0])
 
 
 def _read_json_lines(lines: Lines) -> Table:
@@ -327,15 +251,3 @@ def _joined(parts: Sequence[Columns], where: str) -> Columns:
         except pa.ArrowException:
             columns[name] = _column([value for piece in pieces for value in piece[name].to_pylist()], name, where)
     return columns
-
-
-def _by_name(names: Sequence[str], columns: Sequence[pa.ChunkedArray], where: str) -> Columns:
-    """Without unnamed columns, such as the index that pandas writes."""
-    places: dict[str, int] = {}
-    for place, name in enumerate(names):
-        if name and places.setdefault(name, place) != place:
-            raise ValueError(
-                f"{where}: columns {places[name] + 1} and {place + 1} have the same name. Give the table a header with "
-                "distinct names."
-            )
-    return {name: columns[place] for name, place in places.items()}
