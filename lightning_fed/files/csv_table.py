@@ -5,18 +5,23 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate, filterfalse, islice
+from itertools import accumulate, filterfalse, islice, takewhile
 
 import pyarrow as pa
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.files.columns import read_columns
 from lightning_fed.files.encodings import Lines
+from lightning_fed.files.numbers import is_number
 from lightning_fed.files.rows import LOOKAHEAD, SEPARATORS, QuoteError, Row, check_width, split_rows
 from lightning_fed.files.table import Table
 
 LONG_ROW, LONG_ROWS = 800, 10  # the search for the header ends when rows of so many characters lead by so many
 SKIPPED_ROW = "a row that begins with # is skipped as a comment. If it is a sample, put another column first."
+SKIPPED_HEADER = (
+    "this comment is skipped, and a row with numbers names the columns. If the comment is the header, remove its #, "
+    "or pass comments='' to numpy.savetxt."
+)
 JOINED_ROWS = (
     "a field that begins with a quotation mark takes in the following rows. If the mark is part of the text, pass "
     "pandas.read_table(path, quoting=csv.QUOTE_NONE) instead of the file."
@@ -85,7 +90,12 @@ def _find_header(lines: Lines) -> tuple[str, Row]:
         return max(Counter(row.width for row in samples[separator] if row.width > 1).values(), default=0)
 
     separator = max(filter(samples.get, SEPARATORS), key=regular_rows)
-    return separator, first_full_row(samples[separator])
+    header = first_full_row(samples[separator])
+    if any(map(is_number, header.fields)):
+        above = takewhile(lambda row: row.line < header.line, split_rows(lines, separator, lines.where))
+        names = [row.line for row in above if row.is_comment and len(row.fields) == len(header.fields)]
+        _warn_of_lines(lines.where, names[-1:], SKIPPED_HEADER)
+    return separator, header
 
 
 def first_full_row(rows: Sequence[Row]) -> Row:

@@ -228,3 +228,12 @@ def test_rows_that_may_be_lost_warn(text, words):
 @pytest.mark.filterwarnings("error")
 def test_notes_and_quoted_line_breaks_do_not_warn():
     assert len(as_table(written('text\ty\n"a\nb"\t0\n# note\t\n#note\nc\t1\n'), "train")) == 2
+
+
+def test_a_header_in_a_comment_warns(recwarn):
+    as_table(written("# by Ann, May\na,b\n1,2\n"), "train")
+    as_table(written("# spectra\n400,410\n1,2\n"), "train")
+    assert not recwarn
+    np.savetxt("rows.csv", np.arange(9).reshape(3, 3), delimiter=",", header="title\na,b,y")
+    with pytest.warns(UserWarning, match="line 2: .* remove its #"):
+        assert len(as_table("rows.csv", "train")) == 2
