@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, filterfalse, islice, takewhile
 
+import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.files.columns import read_columns
@@ -52,6 +54,7 @@ def read_csv(lines: Lines) -> Table:
     _warn_of_lines(where, skipped, SKIPPED_ROW)
     _warn_of_lines(where, joined, JOINED_ROWS)
     table = Table(by_name(header.fields, columns, f"{where}, line {header.line}"), where, numbers, separator)
+    warn_of_repeated_header(table)
     first = columns[0][-1].as_py()
     if (
         first.casefold() in ("total", "totals", "sum", "grand total")
@@ -59,6 +62,16 @@ def read_csv(lines: Lines) -> Table:
     ):
         raise ValueError(f"{where}, line {numbers[-1]}: the last row is a total, not a sample. Remove it.")
     return table
+
+
+def warn_of_repeated_header(table: Table) -> None:
+    """Concatenated files keep their headers."""
+    rows = np.ones(len(table), dtype=bool)
+    for name in table.columns:
+        rows &= pc.equal(table.text(name), name).to_numpy()
+        if not rows.any():
+            return
+    rank_zero_warn(f"{table.place(rows)}: this row repeats the header, and counts as a sample. Remove it.")
 
 
 def is_comment(row: Row) -> bool:

@@ -18,7 +18,7 @@ import pyarrow.parquet
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.files.columns import BLOCK, USUAL_MISSING
 from lightning_fed.files.compressed import COMPRESSED_SUFFIXES, check_decompressed_size, decompress
-from lightning_fed.files.csv_table import by_name, first_full_row, is_comment, read_csv
+from lightning_fed.files.csv_table import by_name, first_full_row, is_comment, read_csv, warn_of_repeated_header
 from lightning_fed.files.encodings import Lines, check_file_size, read_chunks
 from lightning_fed.files.folders import list_folder, warn_of_skipped
 from lightning_fed.files.joined_table import join_tables
@@ -167,7 +167,9 @@ def _of_cells(cells: Cells, where: str) -> Table:
         else:
             columns.append(pa.chunked_array([["" if value is None else str(value) for value in values]], pa.string()))
     named = by_name(header.fields, columns, f"{where}, line {header.line}")
-    return Table(named, where, np.array([row.line for row in rows]))
+    table = Table(named, where, np.array([row.line for row in rows]))
+    warn_of_repeated_header(table)
+    return table
 
 
 def read_parquet(path: Path, where: str) -> Table:

@@ -237,3 +237,18 @@ def test_a_header_in_a_comment_warns(recwarn):
     np.savetxt("rows.csv", np.arange(9).reshape(3, 3), delimiter=",", header="title\na,b,y")
     with pytest.warns(UserWarning, match="line 2: .* remove its #"):
         assert len(as_table("rows.csv", "train")) == 2
+
+
+def workbook(rows):
+    book = pytest.importorskip("openpyxl").Workbook()
+    for row in rows:
+        book.active.append(row)
+    book.create_sheet("Notes").append(["=1+1"])
+    book.save("rows.xlsx")
+    return "rows.xlsx"
+
+
+@pytest.mark.parametrize("write", [workbook, lambda rows: written("\n".join(map(",".join, rows)))])
+def test_a_repeated_header_warns(write):
+    with pytest.warns(UserWarning, match="line 3: this row repeats the header"):
+        assert len(as_table(write([["text", "label"], ["text", "good"]] * 2), "train")) == 3
