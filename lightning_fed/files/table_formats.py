@@ -85,7 +85,7 @@ def _read_json_folder(folder: Path, where: str) -> Table | None:
     files = list_folder(folder)[0]
     others = [file for file in files if file.suffix.lower() in TABLE_SUFFIXES]
     try:
-        parts = [_read_json(file, f"{where}, {file.name}").columns for file in files if file.suffix.lower() == ".json"]
+        parts = [_read_json(file, f"{where}, {file.name}") for file in files if file.suffix.lower() == ".json"]
     except ValueError:
         if others:
             return None
@@ -93,7 +93,10 @@ def _read_json_folder(folder: Path, where: str) -> Table | None:
     if not parts:
         return None
     warn_of_skipped(others, folder, "file", "to read them with the JSON files, pass a list")
-    return Table(_joined(parts, where), where)
+    columns = _joined([part.columns for part in parts], where)
+    if names := [name for name in columns if any(part.find(name) not in (name, None) for part in parts)]:
+        rank_zero_warn(f"{where}: {names[:10]} are separate columns. To join them, pass {str(folder / '*.json')!r}.")
+    return Table(columns, where)
 
 
 def _read_files(files: list[Path], root: Path, where: str, client_column: str | None) -> Table:

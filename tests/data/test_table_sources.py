@@ -252,3 +252,11 @@ def workbook(rows):
 def test_a_repeated_header_warns(write):
     with pytest.warns(UserWarning, match="line 3: this row repeats the header"):
         assert len(as_table(write([["text", "label"], ["text", "good"]] * 2), "train")) == 3
+
+
+def test_json_files_that_spell_a_column_differently_warn():
+    written('[{"Age": 1, "y": 0}]', "a.json")
+    written('[{"age": 2, "y": 1}]', "b.json")
+    with pytest.warns(UserWarning, match=r"\['Age', 'age'\] are separate columns.* '\*.json'"):
+        assert as_table(".", "train").column_names == ["Age", "y", "age"]
+    assert as_table("*.json", "train").numbers("age").tolist() == [1, 2]
