@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 import zipfile
 import zlib
@@ -9,10 +10,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.files.compressed import check_decompressed_size
 
 EXCEL_SUFFIXES = (".xlsx", ".xlsm")
 BYTES_PER_CELL = 8  # empty cells take memory, but no room in the file
+# openpyxl shows either formulas or values. An empty value is a result only in a cell of text.
+UNCOMPUTED = re.compile(rb'</f></c>|<c (?![^>]*t="str")[^>]*><f[^<]*</f><v(?: ?/>|></v>)')
 Cells = dict[int, list[Any]]
 
 
@@ -56,5 +60,11 @@ def _cells(sheet: Any, where: str) -> Cells:
         if cells:
             rows[number], width = cells, max(width, len(cells))
             check_decompressed_size(BYTES_PER_CELL * width * len(rows), where)
+    with sheet._get_source() as xml:
+        if len(rows) > 1 and UNCOMPUTED.search(xml.read()):
+            rank_zero_warn(
+                f"{where}: sheet {sheet.title!r} has formulas without stored results, which count as missing values. "
+                "Open the file in a spreadsheet program and save it."
+            )
     margin = min((next(at for at, cell in enumerate(row) if cell is not None) for row in rows.values()), default=0)
     return {number: row[margin:] for number, row in rows.items()}

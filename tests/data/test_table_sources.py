@@ -6,6 +6,7 @@ import io
 import json
 import re
 import tracemalloc
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -260,3 +261,20 @@ def test_json_files_that_spell_a_column_differently_warn():
     with pytest.warns(UserWarning, match=r"\['Age', 'age'\] are separate columns.* '\*.json'"):
         assert as_table(".", "train").column_names == ["Age", "y", "age"]
     assert as_table("*.json", "train").numbers("age").tolist() == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("cell", "warns"),
+    [
+        (rb"\g<0>", True),
+        (b'<c r="B2" t="str"><f>A2</f></c>', True),
+        (b'<c r="B2" t="str"><f>""</f><v></v></c>', False),
+        (b'<c r="B2"><f>A2</f><v>1</v></c>', False),
+    ],
+)
+def test_formulas_without_results_warn(cell, warns, recwarn):
+    with zipfile.ZipFile(workbook([["a", "b"], [1, "=A2"], [2, 2]])) as old, zipfile.ZipFile("new.xlsx", "w") as new:
+        for name in old.namelist():
+            new.writestr(name, re.sub(b'<c r="B2".*?</c>', cell, old.read(name)))
+    as_table("new.xlsx", "train")
+    assert sum("without stored results" in str(each.message) for each in recwarn) == warns
