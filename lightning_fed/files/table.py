@@ -204,6 +204,11 @@ class Table(Dataset[dict[str, Any]]):
             "has a mark before three digits, which may be decimals or thousands. Write the number without a thousands "
             "separator, or with a fourth decimal.",
         )
+        if plain is not None and {plain.mark} == usual_marks:
+            rank_zero_warn(
+                f"{self.where}: the points in column {name!r} separate thousands, because another column has decimal "
+                "commas. Remove them or, if they are decimal points, write one number with a fourth decimal."
+            )
         fix = f"Write a number without a unit, or leave the field empty{alternative}."
         self.reject(name, np.isnan(numbers) & ~matches(text, MISSING_NUMBER), f"has text among its numbers. {fix}")
         return numbers

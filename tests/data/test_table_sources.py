@@ -278,3 +278,11 @@ def test_formulas_without_results_warn(cell, warns, recwarn):
             new.writestr(name, re.sub(b'<c r="B2".*?</c>', cell, old.read(name)))
     as_table("new.xlsx", "train")
     assert sum("without stored results" in str(each.message) for each in recwarn) == warns
+
+
+def test_points_that_another_column_makes_thousands_warn(recwarn):
+    assert as_table(written("dose;x\n1.500;1,2\n"), "train").numbers("dose") == [1500]
+    assert as_table(written('dose,x\n1.5000,"1,2"\n'), "train").numbers("dose") == [1.5]
+    assert not recwarn
+    with pytest.warns(UserWarning, match="points in column 'dose' separate thousands"):
+        assert as_table(written('dose,x\n1.500,"1,2"\n'), "train").numbers("dose") == [1500]
