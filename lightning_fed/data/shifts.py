@@ -197,7 +197,8 @@ def label_keys(dataset: Dataset[Any], labels: np.ndarray) -> list[Any]:
 
 def relabeled(keys: list[Any], offsets: np.ndarray, index: int, sample: Any) -> Any:
     """A sample with its new label; adding the difference keeps the label's type."""
-    return replaced(sample, {key: sample[key] + int(offsets[index]) for key in keys})
+    up, down = max(int(offsets[index]), 0), max(-int(offsets[index]), 0)  # unsigned types reject negative numbers
+    return replaced(sample, {key: sample[key] + up - down for key in keys})
 
 
 def rotated(angles: np.ndarray, index: int, sample: Any) -> Any:

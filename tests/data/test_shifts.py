@@ -86,3 +86,10 @@ def test_the_documented_config_trains(in_tmp_path):
     short = "--trainer.max_epochs 1 --trainer.strategy.num_clients 12 --trainer.callbacks [] --trainer.accelerator cpu"
     cli = FederatedCLI(["fit", *configs, *short.split()])
     assert isinstance(cli.datamodule.partitioner.partitioner, ByDomain) and cli.trainer.callback_metrics["val/acc"] > 0
+
+
+@pytest.mark.parametrize("kind", [np.uint8, float, torch.tensor])
+def test_concepts_keep_the_type_of_labels(kind):
+    samples = [(torch.zeros(2), kind(y)) for y in (0, 1)]
+    data = ClientDataModule(samples, num_clients=1, partitioner=ConceptShift(concepts=["reverse"]))
+    assert [repr(data.train_dataset[index][1]) for index in (0, 1)] == [repr(kind(1)), repr(kind(0))]
