@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
@@ -202,12 +203,20 @@ def relabeled(keys: list[Any], offsets: np.ndarray, index: int, sample: Any) -> 
 
 
 def rotated(angles: np.ndarray, index: int, sample: Any) -> Any:
-    """A sample with its images rotated."""
+    """A sample with its images and their masks rotated."""
     from torchvision.transforms.functional import InterpolationMode, rotate
 
-    images = {key: value for key, value in entries(sample).items() if isinstance(value, Tensor) and value.dim() == 3}
-    if not images:
+    tensors = {key: value for key, value in entries(sample).items() if isinstance(value, Tensor)}
+    if not (sizes := {value.shape[1:] for value in tensors.values() if value.dim() == 3}):
         raise ValueError("RotatedDomains found no image in a sample. Return tuples or dicts with a tensor [C, H, W].")
     angle = float(angles[index])
-    mode = InterpolationMode.BILINEAR if angle % 90 else InterpolationMode.NEAREST
-    return replaced(sample, {key: rotate(image, angle, mode) for key, image in images.items()})
+
+    def turned(value: Tensor) -> Tensor:
+        if value.dim() == 2:
+            return rotate(value[None], angle, InterpolationMode.NEAREST)[0]
+        blends = angle % 90 and value.dtype not in (torch.int64, torch.bool)
+        return rotate(value, angle, InterpolationMode.BILINEAR if blends else InterpolationMode.NEAREST)
+
+    return replaced(
+        sample, {key: turned(each) for key, each in tensors.items() if each.dim() == 3 or each.shape in sizes}
+    )

@@ -93,3 +93,15 @@ def test_concepts_keep_the_type_of_labels(kind):
     samples = [(torch.zeros(2), kind(y)) for y in (0, 1)]
     data = ClientDataModule(samples, num_clients=1, partitioner=ConceptShift(concepts=["reverse"]))
     assert [repr(data.train_dataset[index][1]) for index in (0, 1)] == [repr(kind(1)), repr(kind(0))]
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (1, 8, 8)])
+@pytest.mark.parametrize("angle", [90, 30])
+def test_masks_turn_with_their_images(shape, angle):
+    mask = 7 * torch.ones(8, 8).triu().long()
+    samples = [(mask[None].float(), mask.view(shape), torch.eye(2))]
+    image, turned, other = ClientDataModule(samples, num_clients=1, partitioner=RotatedDomains([angle])).train_dataset[
+        0
+    ]
+    assert turned.shape == shape and turned.unique().tolist() == [0, 7]
+    assert (image - turned).abs().max() < 6 and other.equal(torch.eye(2))
