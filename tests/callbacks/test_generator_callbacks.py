@@ -608,3 +608,19 @@ def test_plotting_failures_do_not_end_the_fit(tmp_path: Path, monkeypatch: pytes
     assert trainer.state.finished
     for plot in ("epoch=0001.png", "draw_losses", "draw_curves"):
         assert any(plot in str(warning.message) for warning in warned)
+
+
+def with_one_batch() -> tuple[dict[str, float], float]:
+    torch.manual_seed(0)
+    module, classifier = Recorded(classes=4), nn.Sequential(nn.Flatten(), nn.Linear(2, 4))
+    callback = GenerativeMetrics(num=16, classifier=classifier, plots=False)
+    trainer = fit([callback], "ddp", module=module, devices=2, limit_train_batches=1, limit_val_batches=0)
+    labels = torch.arange(16) % 4
+    found = classifier((module.eval().sample(16, labels, None, 0).clamp(-1, 1) + 1) / 2).argmax(1)
+    return metrics_of(trainer, "gen/"), float((found == labels).float().mean())
+
+
+@pytest.mark.integration
+def test_a_rank_that_draws_no_sample_has_the_class_accuracy() -> None:
+    (first, expected), (second, _) = run_ranks(2, with_one_batch)
+    assert first == second and first["class_accuracy"] == expected

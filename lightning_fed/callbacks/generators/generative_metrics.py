@@ -261,7 +261,7 @@ class GenerativeMetrics(Callback):
             def measured(comparison: Comparison) -> dict[str, float]:
                 for drawn in sampled_in_batches(trainer, module, num, self.batch_size, self.steps, self.seed, share):
                     comparison.add(*drawn, real=False)
-                return comparison.compute()
+                return comparison.compute(has_labels=module.generator.num_classes is not None)
 
             for scale in self.scales:
                 with guided(module, scale):
@@ -332,7 +332,7 @@ class Comparison:
         if labels is not None and is_told:
             self.accuracy.update(found.argmax(dim=1) == labels.to(found.device))
 
-    def compute(self) -> dict[str, float]:
+    def compute(self, has_labels: bool = False) -> dict[str, float]:
         """All measures; the generated samples are then forgotten, and the real ones are not."""
         found: dict[str, float] = {}
         for name, metric in self.metrics.items():
@@ -347,7 +347,8 @@ class Comparison:
             if isinstance(self.modes, NearestMode):
                 found["mode_quality"] = float(result["inside"])
             self.coverage.reset()
-        if self.accuracy.update_called:
+        # A rank that drew no sample must join the others.
+        if self.accuracy.update_called or (has_labels and not isinstance(self.modes, NearestMode | None)):
             found["class_accuracy"] = float(self.accuracy.compute())
             self.accuracy.reset()
         return found
