@@ -624,3 +624,10 @@ def with_one_batch() -> tuple[dict[str, float], float]:
 def test_a_rank_that_draws_no_sample_has_the_class_accuracy() -> None:
     (first, expected), (second, _) = run_ranks(2, with_one_batch)
     assert first == second and first["class_accuracy"] == expected
+
+
+@pytest.mark.integration
+def test_two_instances_keep_their_plots(tmp_path: Path) -> None:
+    callbacks = [GenerativeMetrics(num=8, measures=["mmd"], prefix=prefix) for prefix in "ab"]
+    fit(callbacks, max_epochs=1, limit_train_batches=1, default_root_dir=tmp_path)
+    assert {path.parent.name for path in tmp_path.rglob("curves.png")} == {"a", "generative_metrics"}

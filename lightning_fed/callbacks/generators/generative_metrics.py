@@ -116,7 +116,8 @@ class GenerativeMetrics(Callback):
             trade-off between fidelity, class accuracy and diversity. Each scale costs another measurement.
         prefix: prefix of the logged metric names. Each instance needs its own.
         directory: output directory for the plots; by default ``generative_metrics`` in the logger's directory, or in
-            the Trainer's ``default_root_dir`` if there is no logger.
+            the Trainer's ``default_root_dir`` if there is no logger. If instances share it, all but the last use the
+            subfolder ``prefix``.
         plots: whether to save plots.
 
     Raises:
@@ -216,6 +217,9 @@ class GenerativeMetrics(Callback):
         self.fronts = {}
         if self.plots and not trainer.fast_dev_run:  # type: ignore[attr-defined]
             self._images = figure_directory(trainer, "generative_metrics", self.directory)
+            for other in trainer.callbacks:  # type: ignore[attr-defined]
+                if isinstance(other, GenerativeMetrics) and other is not self and other._images == self._images:
+                    other._images = self._images / other.prefix
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         done = trainer.current_epoch + 1
