@@ -631,3 +631,11 @@ def test_two_instances_keep_their_plots(tmp_path: Path) -> None:
     callbacks = [GenerativeMetrics(num=8, measures=["mmd"], prefix=prefix) for prefix in "ab"]
     fit(callbacks, max_epochs=1, limit_train_batches=1, default_root_dir=tmp_path)
     assert {path.parent.name for path in tmp_path.rglob("curves.png")} == {"a", "generative_metrics"}
+
+
+@pytest.mark.parametrize("present", [1, 4])
+def test_imbalanced_real_classes_get_a_warning(present, recwarn):
+    loader = DataLoader([(torch.rand(2, 1, 1) * 2 - 1, index % present) for index in range(32)], 32)
+    callback = GenerativeMetrics(num=8, measures=["mmd"], plots=False)
+    silent_trainer("auto", callbacks=[callback], max_epochs=1).fit(Recorded(classes=4), loader)
+    assert any("are imbalanced" in str(each.message) for each in recwarn) == (present == 1)

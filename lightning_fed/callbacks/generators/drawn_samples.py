@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import Callback, LightningModule, ModelParallelStrategy, Trainer
+from lightning_fed._lightning import Callback, LightningModule, ModelParallelStrategy, Trainer, rank_zero_warn
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic
 
 if TYPE_CHECKING:
@@ -95,3 +95,16 @@ def sampled_in_batches(
     if samples_together(trainer) and 0 < num_batches % share[1] <= share[0]:  # others have one batch more
         with trainer.precision_plugin.forward_context():
             module.sample(1, None, steps, seed)
+
+
+def warn_of_imbalance(labels: list[Any], num_classes: int) -> None:
+    """Warn if the classes in some batches of real samples are further from uniform than chance explains."""
+    if not (labels and all(isinstance(each, Tensor) and each.ndim == 1 for each in labels)):
+        return
+    counts = torch.cat(labels).unique(return_counts=True)[1]
+    total_variation = (counts / counts.sum() - 1 / num_classes).clamp(min=0).sum()
+    if total_variation > 0.1 + 0.5 * (num_classes / counts.sum()).sqrt():
+        rank_zero_warn(
+            "Classes are generated equally often, but the real samples are imbalanced, so even a perfect generator "
+            "is at a distance from them. Pass data='val' with a balanced validation set."
+        )

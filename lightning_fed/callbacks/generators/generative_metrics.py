@@ -23,6 +23,7 @@ from lightning_fed.callbacks.generators.drawn_samples import (
     drawable_module,
     sampled_in_batches,
     speaks,
+    warn_of_imbalance,
 )
 from lightning_fed.callbacks.generators.fronts import check_guidable, draw_fronts, guided
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic, samples_of, undisturbed
@@ -254,9 +255,12 @@ class GenerativeMetrics(Callback):
         with undisturbed(trainer, pl_module):
             if self._comparison is None:
                 self._comparison = self._new_comparison(trainer, partial(bool, in_common))
+                labels: list[Any] = []
                 for batch in islice(samples.batches, samples.limit):
                     batch = transferred(pl_module, batch)
                     self._comparison.add(batch if isinstance(batch, Tensor) else batch[0], None, real=True)
+                    labels += batch[1:2] if module.generator.num_classes and isinstance(batch, list | tuple) else ()
+                warn_of_imbalance(labels, module.generator.num_classes or 1)
                 if not self._comparison.measured:
                     raise ValueError(f"data={self.data!r}: there is no batch to compare samples with.")
             num = min(self.num, self.batch_size) if is_trial else self.num
