@@ -577,3 +577,12 @@ def test_a_frozen_integer_parameter_stays_vectorized(vectorized):
 
     assert_as_sequential(lambda self, loss, *_: loss * self.species[2], module=Indexed)
     assert max(vectorized) > 1
+
+
+def test_a_logged_tensor_may_change_afterwards(vectorized):
+    def body(self, loss, logits, y):
+        self.log("without penalty", loss, on_epoch=True)
+        loss += logits.square().mean()
+
+    assert_as_sequential(body, max_epochs=1)
+    assert vectorized

@@ -86,7 +86,8 @@ def record_log(
         logged.append((value, partial(replay_metric, [*batch_values[id(value)]], name, args, settings)))
         return
     if isinstance(value, Tensor):
-        value = value.detach().reshape(()) if value.numel() == 1 else value.detach()
+        value = value.detach().clone()  # the step may go on with `loss += ...`
+        value = value.reshape(()) if value.numel() == 1 else value
     logged.append((value, partial(replay_log, name, args, settings)))
 
 
