@@ -18,6 +18,7 @@ import torchmetrics as tm
 from federations import CLASSES, FEATURES, all_rows, loaders, samples, silent_trainer, small_network
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
+from torch.utils.data import DataLoader, default_collate
 from torchmetrics.functional import accuracy
 from vectorized_runs import falls_back
 
@@ -586,3 +587,26 @@ def test_a_logged_tensor_may_change_afterwards(vectorized):
 
     assert_as_sequential(body, max_epochs=1)
     assert vectorized
+
+
+@pytest.mark.parametrize("make", [GossipStrategy, partial(DSGTStrategy, local_steps=1)], ids=["weights", "gradients"])
+@pytest.mark.parametrize("kept", [0, 3], ids=["a minibatch", "a layer"])
+def test_one_client_skips_something_while_gradients_accumulate(make, kept, vectorized):
+    data = FederatedDataset(samples(32), np.arange(32).reshape(4, 8))
+
+    def collate(items):
+        items = items[:kept] if torch.equal(items[0][0], data[0][0]) else items
+        return default_collate(items) if items else None
+
+    def body(self, loss, logits, y):
+        return loss if len(y) == 4 else next(self.parameters()).square().sum()
+
+    rows = []
+    for number in (4, 1):
+        pl.seed_everything(0, verbose=False)
+        strategy = make(clients_per_step=number)
+        trainer = silent_trainer(strategy, max_epochs=1, precision="64-true", accumulate_grad_batches=2)
+        trainer.fit(Program(body), DataLoader(data, 4, collate_fn=collate))
+        rows.append(all_rows(strategy))
+    np.testing.assert_allclose(*rows, rtol=0, atol=1e-10)
+    assert vectorized == [3, 3]

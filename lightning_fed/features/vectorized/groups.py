@@ -46,12 +46,19 @@ class ClientGroups:
         self._states: dict[tuple[int, ...], GroupState] = {}
         self._group_of: dict[int, tuple[int, ...]] = {}
 
-    def sizes(self, clients: Sequence[int]) -> list[int]:
-        """The lengths of the runs of clients whose optimizer states can be stacked."""
+    def sizes(self, clients: Sequence[int], *, steps_optimizers: bool) -> list[int]:
+        """The lengths of the runs of clients whose accumulated gradients and optimizer states can be stacked."""
         self.bank.put_away()  # the optimizers hold the bound client's entries until then
         if tuple(clients) in self._states:
             return [len(clients)]
-        return [len([*run]) for _, run in groupby(clients, key=self._kind_of)]
+        kinds = [(self._accumulated(client), steps_optimizers and self._kind_of(client)) for client in clients]
+        return [len([*run]) for _, run in groupby(kinds)]
+
+    def _accumulated(self, client: int) -> list[int]:
+        """The numbers of the parameters with a gradient. A client may have skipped a minibatch or a layer."""
+        gradients = self.bank.training.take_gradients(client)
+        self.bank.training.put_back(client, [], gradients)
+        return [number for number, gradient in enumerate(gradients or ()) if gradient is not None]
 
     def _kind_of(self, client: int) -> Any:
         """What must be equal in a group: the structure of the state, and step counts."""
@@ -100,7 +107,7 @@ class ClientGroups:
             for states in zip(*(training.take(client) if steps_optimizers else [] for client in clients)):
                 own, common = zip(*map(self._separate, states if any(states) else states[:1]))
                 optimizers.append(self._join(stack(own), common[0]))
-            are_accumulating = all(each is not None for each in gradients)  # a group's clients begin together
+            are_accumulating = all(each is not None for each in gradients)  # otherwise none has a gradient
             self._states[clients] = GroupState(optimizers, stack(gradients) if are_accumulating else None)
             self._group_of |= dict.fromkeys(clients, clients)
         return self._states[clients]

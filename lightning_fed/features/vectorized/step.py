@@ -82,7 +82,7 @@ class VectorizedStep:
             size = 1 if self._needs_own_step(joint, alike[0]) else clients_per_step
             for numbers in (alike[at : at + size] for at in range(0, len(alike), size)):
                 clients = [joint.parts[number].client for number in numbers]
-                sizes = self._groups.sizes(clients) if self._update.is_stacked() else [len(clients)]
+                sizes = self._groups.sizes(clients, steps_optimizers=self._update.is_stacked())
                 groups += [numbers[start:stop] for start, stop in pairwise([0, *accumulate(sizes)])]
         return sorted(groups, key=lambda group: group[0] if keeps_order or len(group) == 1 else -1)
 
