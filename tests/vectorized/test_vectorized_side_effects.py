@@ -610,3 +610,22 @@ def test_one_client_skips_something_while_gradients_accumulate(make, kept, vecto
         rows.append(all_rows(strategy))
     np.testing.assert_allclose(*rows, rtol=0, atol=1e-10)
     assert vectorized == [3, 3]
+
+
+def draws_in_a_fork():
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(1)
+        return torch.rand(())
+
+
+DRAWS = {
+    "rewinds": draws_in_a_fork,
+    "Generator": lambda: torch.rand((), generator=torch.Generator().manual_seed(1)),
+    "in place": lambda: F.dropout(torch.ones(9), inplace=True).mean(),
+}
+
+
+@pytest.mark.parametrize("reason", DRAWS)
+def test_later_draws_that_cannot_be_made_per_client_run_sequentially(reason):
+    with falls_back(reason):
+        assert_as_sequential(partial(later, lambda self, loss, *_: loss * DRAWS[reason]()))

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed.checks import first_line
 from lightning_fed.features.vectorized.below_vmap import Below, _functorch, batched, current_vmap
-from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions
+from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions, is_random
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 AUTOGRAD = {
@@ -67,6 +67,10 @@ class PureFunctions(StackedFunctions):
                     data = _functorch.get_unwrapped(first).data.movedim(_functorch.maybe_get_bdim(first), 0)
                 return batched(current_vmap(), data)
             self._check(func, name, first)
+        if kwargs.get("generator") not in (None, torch.default_generator):
+            self.refuse("draws from its own `torch.Generator`")
+        if kwargs.get("inplace") and is_random(func, args, kwargs) and not _functorch.is_batchedtensor(first):
+            self.refuse(f"applies `{name}` in place to a tensor that is the same for all clients")
         if kwargs.get("out") is not None:
             self._check_write(kwargs["out"])
         try:

@@ -110,6 +110,8 @@ class Purity:
             with Patches() as patches:
                 forbid_output(patches, self.outside.files.values(), functions.refuse)
                 forbid_lasting_hooks(patches, functions.refuse)
+                for owner in (torch, torch.random):  # `fork_rng` calls it too
+                    patches.set(owner, "set_rng_state", lambda *_: functions.refuse("rewinds torch's generator"))
                 if trainer.loggers:
                     patches.set(trainer, "_loggers", Unreadable())
                 for optimizer in self._local.bank.training.optimizers:
