@@ -18,7 +18,7 @@ import torchmetrics as tm
 from federations import CLASSES, FEATURES, all_rows, loaders, samples, silent_trainer, small_network
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 from torchmetrics.functional import accuracy
 from vectorized_runs import falls_back
 
@@ -629,3 +629,15 @@ DRAWS = {
 def test_later_draws_that_cannot_be_made_per_client_run_sequentially(reason):
     with falls_back(reason):
         assert_as_sequential(partial(later, lambda self, loss, *_: loss * DRAWS[reason]()))
+
+
+@pytest.mark.parametrize("name", ["embedding", "one_hot"])
+def test_an_index_out_of_range_is_reported(name):
+    def body(self, loss, logits, y):
+        weight = next(self.parameters())[:2]
+        return loss + getattr(F, name)(y, weight if name == "embedding" else 2).sum()
+
+    labels = torch.tensor([0, 1, 0, 2, 0, 1, 0, 1])  # the first and the last client are also tried sequentially
+    data = FederatedDataset(TensorDataset(torch.randn(8, FEATURES), labels), np.arange(8).reshape(4, 2))
+    with pytest.warns(UserWarning, match=f"`{name}` got an index outside 0 to 1"):
+        silent_trainer(GossipStrategy(clients_per_step=4), max_epochs=1).fit(Program(body), DataLoader(data, 2))

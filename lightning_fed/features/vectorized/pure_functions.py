@@ -7,9 +7,11 @@ from functools import cached_property
 from typing import Any, NoReturn, cast
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import first_line
 from lightning_fed.features.vectorized.below_vmap import Below, _functorch, batched, current_vmap
 from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions, is_random
@@ -74,11 +76,14 @@ class PureFunctions(StackedFunctions):
         if kwargs.get("out") is not None:
             self._check_write(kwargs["out"])
         try:
-            return super()._call(func, args, kwargs)
+            result = super()._call(func, args, kwargs)
         except RuntimeError as error:
             if self.failure is None and name != "untyped_storage":  # which a patched `Tensor.data` tries
                 self.failure = f"calls `{name}`, which fails under vmap: {first_line(error).split('. ')[0]}"
             raise
+        if func in (F.embedding, F.one_hot) and args:
+            warn_of_range(name, args[0], len(args[1]) if func is F.embedding else result.shape[-1])
+        return result
 
     def _check(self, func: Any, name: str, first: Any) -> None:
         is_read, owner = name == "__get__", getattr(func, "__self__", None)
@@ -108,6 +113,17 @@ class PureFunctions(StackedFunctions):
     @cached_property
     def _of_shared(self) -> set[int]:
         return addresses_of(self._shared())
+
+
+def warn_of_range(name: str, indices: Tensor, size: int) -> None:
+    """vmap's rules check no bounds: an embedding reads another client's row, and ``one_hot`` returns zeros."""
+    while _functorch.is_functorch_wrapped_tensor(indices):
+        indices = _functorch.get_unwrapped(indices)
+    if indices.is_cpu and ((indices < 0) | (indices >= size)).any():  # a GPU would have to synchronize
+        rank_zero_warn(
+            f"`{name}` got an index outside 0 to {size - 1}, so vectorized clients train on wrong values. Correct the "
+            "data or the size; clients_per_step=1 raises an error at that minibatch."
+        )
 
 
 def addresses_of(values: Iterable[Any]) -> set[int]:
