@@ -12,6 +12,7 @@ from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, r
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.sources.source import MAX_REPLAYED
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
@@ -24,6 +25,7 @@ from lightning_fed.isolation.repeat import feeds_with_workers, next_phase, strat
 from lightning_fed.isolation.samples import Samples
 from lightning_fed.isolation.sandbox import is_forked, keep_autograd_forkable
 from lightning_fed.isolation.segment import Segment, Settings
+from lightning_fed.strategies.cohorts.client_curriculum import ClientCurriculum
 
 FIRST_ROUNDS = 10  # after which one client is repeated per round, unless some have not had their turn
 BOUNDARY_CLIENTS = 2  # one of them may be the client whose value all others get
@@ -153,6 +155,8 @@ class CheckedFit:
         coverage.checked_boundaries.update(self._passed & self._checked)
         self._passed, self._checked = set(), set()
         active, stop = next_phase(federation)
+        if not coverage.steps and federation.joint_index == 0 and waits_for_clients(federation):
+            self._first_round += 1  # this round does not count
         changes_samples, self._epoch = self._is_early or self._epoch != trainer.current_epoch, trainer.current_epoch
         segment, outcome = Segment(self.settings, active, stop, changes_samples, not coverage.steps), Outcome()
         for rank in range(trainer.world_size):  # in turn, since ranks may change and restore the same files
@@ -225,6 +229,13 @@ class CheckedFit:
         if obstacle and not self._has_warned:
             self._has_warned = True
             rank_zero_warn(f"IsolationCheck leaves a part of the fit unchecked: it {obstacle}")
+
+
+def waits_for_clients(federation: Federation) -> bool:
+    """Whether a curriculum admits too few clients for two to share a process, but will admit enough."""
+    rule = getattr(federation.participation, "clients", federation.participation)  # a sample curriculum wraps its rule
+    admitted = int(federation.sampler.turns_in(federation.round).any(axis=0).sum())
+    return isinstance(rule, ClientCurriculum) and admitted <= federation.ranks.world_size < rule.size
 
 
 def samples_one_client(strategy: FederatedStrategy) -> bool:

@@ -337,3 +337,10 @@ def test_a_fork_does_not_finalize_inherited_garbage():
     garbage.cycle = garbage
     del garbage
     assert run_forked(lambda send: gc.collect(), 30).failure is None
+
+
+@pytest.mark.parametrize("is_wrapped", [False, pytest.param(True, marks=integration)])
+def test_it_waits_until_a_curriculum_admits_a_second_client(is_wrapped):
+    rule = fed.ClientCurriculum(2, rounds=6 * (CLIENTS - 1), start=1.01 / CLIENTS)  # in round 12
+    strategy = fed.FedAvgStrategy(participation=fed.SampleCurriculum(clients=rule) if is_wrapped else rule)
+    assert len(checked(Net(), strategy, max_epochs=13)) == 2
