@@ -4,7 +4,7 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule, Trainer, seed_everything
 from torch import nn
-from torch.utils.data import DataLoader, Subset, TensorDataset
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 from torchmetrics import MeanMetric
 
 from benchmarks.quiet import QUIET
@@ -60,3 +60,14 @@ def test_a_custom_metric_is_computed_with_its_clients_model():
     results = fit(DataLoader(FederatedDataset(DATA, SHARDS), 2)).strategy.fit.client_metrics
     assert len({*results["in_step"].values()}) == 3
     assert results["in_compute"] == pytest.approx(results["in_step"])
+
+
+def seen_in(trainer):
+    return {row[0] for batch, _ in trainer.lightning_module.seen for row in batch}
+
+
+def test_a_partition_is_evaluated_on_the_subset_of_its_sampler():
+    data = FederatedDataset(DATA, SHARDS)
+    assert seen_in(fit(DataLoader(data, 2, sampler=SubsetRandomSampler(torch.tensor([7, 3]))))) == {3, 7}
+    with pytest.warns(UserWarning, match="ignores the loader's own sampling"):
+        fit(DataLoader(data, 2, sampler=[7, 3]))

@@ -9,13 +9,13 @@ from inspect import getattr_static
 from typing import Any
 
 import numpy as np
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, SubsetRandomSampler
 
 from lightning_fed._lightning import CombinedLoader, Trainer, TrainerFn, isolate_rng, rank_zero_info, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.client_index import are_off_by_one, listed, match_clients
-from lightning_fed.federation.plan.loader import JointDataset, loading_of
+from lightning_fed.federation.plan.loader import JointDataset, is_indexed, loading_of
 from lightning_fed.federation.plan.numbering import apply_numbering, client_ids_of, ids_of
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_plain_order
 
@@ -98,6 +98,11 @@ class ClientEvaluationData:
                 "evaluation loader is common to all clients. Pass ClientLoaders or a FederatedDataset for evaluation, "
                 "or set client_eval_split in the data module; evaluate='clients' uses the common data instead."
             )
+        if type(loader.sampler) is SubsetRandomSampler and indices is getattr(loader.dataset, "client_indices", None):
+            chosen = {*map(int, loader.sampler.indices)}
+            indices = [np.array([index for index in map(int, samples) if index in chosen]) for samples in indices]
+        elif loader.batch_sampler is not None and not is_indexed(loader):
+            rank_zero_warn("Evaluation by client ignores the loader's own sampling or iteration. Pass ClientLoaders.")
         options = {**loading_of(loader), "collate_fn": loader.collate_fn, "persistent_workers": False}
         samplers = [np.asarray(samples).tolist() for samples in indices]
         parts = ClientLoaders([DataLoader(dataset, loader.batch_size, sampler=each, **options) for each in samplers])
