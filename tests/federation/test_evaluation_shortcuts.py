@@ -71,3 +71,10 @@ def test_a_partition_is_evaluated_on_the_subset_of_its_sampler():
     assert seen_in(fit(DataLoader(data, 2, sampler=SubsetRandomSampler(torch.tensor([7, 3]))))) == {3, 7}
     with pytest.warns(UserWarning, match="ignores the loader's own sampling"):
         fit(DataLoader(data, 2, sampler=[7, 3]))
+
+
+def test_held_out_tensors_are_read_from_the_eval_dataset():
+    data = FederatedDataset(DATA, [[0], [1]], [[2], [3]], eval_dataset=TensorDataset(-DATA.tensors[0]))
+    trainer = Trainer(strategy=FedPerStrategy(num_clients=2), accelerator="cpu", devices=1, max_epochs=1, **QUIET)
+    trainer.fit(Regression(), DataLoader(data, 2), DataLoader(Subset(data, [2, 3]), 2))
+    assert seen_in(trainer) == {-2, -3}

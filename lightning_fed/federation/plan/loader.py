@@ -140,7 +140,7 @@ class JointDataset(Dataset[JointBatch]):
 
     def collated(self, numbers: torch.Tensor) -> Any:
         """The user's collated batch of these samples; int64 ``[batch]``."""
-        if self.__tensors is not None:
+        if self.__tensors is not None and getattr(self.__dataset, "_eval_dataset", None) is None:
             return [tensor.index_select(0, numbers) for tensor in self.__tensors]
         return self.__collate(self.samples_at(numbers.tolist()))
 
