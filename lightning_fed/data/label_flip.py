@@ -74,6 +74,7 @@ class LabelFlip(Dataset[Any]):
         source, clients = self.source, self._clients
         self.client_indices = [np.asarray(shard, dtype=np.int64) for shard in source.client_indices]
         self.client_eval_indices = getattr(source, "client_eval_indices", None)
+        self._source_ids = getattr(source, "client_ids", None)  # for evaluation data; settings use client numbers
         self._originals = np.concatenate([self.client_indices[client] for client in clients])
         start = self._size = len(source)
         for client in clients:

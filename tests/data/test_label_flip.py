@@ -11,7 +11,7 @@ from federations import CLASSES, Classifier, samples, silent_trainer
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from lightning_fed import FedAvgStrategy
-from lightning_fed.data import FederatedDataset, LabelFlip
+from lightning_fed.data import ClientLoaders, FederatedDataset, LabelFlip
 
 SHARED = [np.arange(0, 12), np.arange(8, 20), np.arange(20, 30)]  # 8 .. 11 belong to two clients
 
@@ -86,3 +86,18 @@ def test_a_federation_trains_on_what_each_client_sees() -> None:
 def test_what_cannot_be_flipped_is_refused(make: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
+
+
+@pytest.mark.parametrize("sanity_steps", [0, 1])
+def test_evaluation_data_is_matched_to_the_ids_of_the_source(sanity_steps: int) -> None:
+    def clients_of(ids: list[int]) -> dict[int, str]:
+        flipped = LabelFlip(FederatedDataset(samples(30), dict(zip([1, 2, 3], SHARED))), [0], CLASSES)
+        strategy = FedAvgStrategy(num_clients=3, evaluate="personal")
+        trainer = silent_trainer(strategy, max_epochs=1, num_sanity_val_steps=sanity_steps)
+        validation = ClientLoaders(dict.fromkeys(ids, samples(4)), batch_size=4)
+        trainer.fit(Classifier(norm=False), DataLoader(flipped, 12), validation)
+        return strategy.fit.evaluation_data.ids
+
+    assert clients_of([1, 2]) == {0: "1", 1: "2"}
+    with pytest.warns(UserWarning, match="paired by position"):
+        clients_of([2, 3, 4])

@@ -131,6 +131,12 @@ class ClientEvaluationData:
             return [*range(num_clients)]
         known = self._training_ids()
         clients = match_clients(ids, known, num_clients)
+        training = vars(self).get("_training_data", self.trainer.train_dataloader)
+        if known is None and (of_source := getattr(getattr(training, "dataset", None), "_source_ids", None)):
+            if (by_id := match_clients(ids, [*map(str, of_source)], num_clients)) and None not in by_id:
+                clients = by_id
+            elif clients is not None and federation.policy.evaluate != "consensus":
+                rank_zero_warn(f"The evaluation ids {listed(ids)} are paired by position. Use the training data's ids.")
         if known is None and not federation.has_bank:  # all have the same model, so any numbering will do
             numbers = {name: client for client, name in self.ids.items()}
             clients = [numbers.setdefault(name, len(numbers)) for name in ids]
