@@ -145,6 +145,8 @@ class ClientDataModule(LightningDataModule):
             check_arrays(**given(labels=labels))
         check_callables(**given(collate_fn=collate_fn))
         check_sources(**given(train=train, val=val, test=test))
+        if partitioner is None and hasattr(train, "client_indices"):
+            rank_zero_warn("train has a partition, but is split IID. Keep it with a DataLoader, or set partitioner.")
         self.counts_clients = num_clients is None  # a strategy without num_clients then takes this module's
         self._validates_by_id = num_clients is None or client_column is not None
         self.partitioner = partitioner if partitioner is not None else IID()
