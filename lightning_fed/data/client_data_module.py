@@ -340,6 +340,8 @@ class ClientDataModule(LightningDataModule):
         val = self.datasets.val if self.client_eval_split and not self._validates_by_id else self._val_by_client
         if val is None and self.client_eval_split and (held_out := self.train_dataset.client_eval_indices):
             val = Subset(self.train_dataset, samples) if (samples := np.concatenate(held_out).tolist()) else None
+            if self.trainer and self.trainer.state.fn == "fit" and not hasattr(self.trainer.strategy, "federation"):
+                rank_zero_warn("Without a federated strategy, held-out samples are trained on. Pass a validation set.")
             if val is not None and self._validates_by_id and (ids := self.train_dataset.client_ids):
                 rows = np.split(np.arange(len(samples)), np.cumsum([*map(len, held_out)])[:-1])
                 val = FederatedDataset(val, dict(zip(ids, rows)))
