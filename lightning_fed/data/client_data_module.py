@@ -8,7 +8,7 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
-from torch.utils.data import DataLoader, Dataset, Subset
+from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler
 
 from lightning_fed._lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import (
@@ -263,15 +263,26 @@ class ClientDataModule(LightningDataModule):
     def train_dataloader(self) -> DataLoader[Any]:
         """Over all training samples; a federated strategy reads ``dataset.client_indices`` and samples per client."""
         self._warn_of_divided_persons()
+        sampler = self._sampler_of_plain_fit()
         return DataLoader(
             self.train_dataset,
             batch_size=self.batch_size,
-            shuffle=True,
+            shuffle=sampler is None,
+            sampler=sampler,
             drop_last=self.drop_last,
             num_workers=self.num_workers,
             persistent_workers=self.num_workers > 0,
             collate_fn=self.collate_fn,
         )
+
+    def _sampler_of_plain_fit(self) -> SubsetRandomSampler | None:
+        """Without a federated strategy, nothing else keeps a fit from training on the samples that validate it."""
+        trainer, held_out = self.trainer, self.client_eval_split and self.train_dataset.client_eval_indices
+        if not held_out or self.datasets.val is not None or trainer is None or hasattr(trainer.strategy, "federation"):
+            return None
+        if (trainer.state.fn, trainer.state.status) != ("fit", "running") or not trainer.enable_validation:
+            return None
+        return SubsetRandomSampler(np.setdiff1d(np.arange(len(self.train_dataset)), np.concatenate(held_out)).tolist())
 
     @cached_property
     def _val_by_client(self) -> Dataset[Any] | None:
@@ -340,8 +351,6 @@ class ClientDataModule(LightningDataModule):
         val = self.datasets.val if self.client_eval_split and not self._validates_by_id else self._val_by_client
         if val is None and self.client_eval_split and (held_out := self.train_dataset.client_eval_indices):
             val = Subset(self.train_dataset, samples) if (samples := np.concatenate(held_out).tolist()) else None
-            if self.trainer and self.trainer.state.fn == "fit" and not hasattr(self.trainer.strategy, "federation"):
-                rank_zero_warn("Without a federated strategy, held-out samples are trained on. Pass a validation set.")
             if val is not None and self._validates_by_id and (ids := self.train_dataset.client_ids):
                 rows = np.split(np.arange(len(samples)), np.cumsum([*map(len, held_out)])[:-1])
                 val = FederatedDataset(val, dict(zip(ids, rows)))
