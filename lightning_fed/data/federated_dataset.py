@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -77,6 +78,12 @@ class FederatedDataset(Dataset[Any]):
             self.client_ids = in_client_order({key: key for key in client_indices})
             if isinstance(client_eval_indices, Mapping) and client_eval_indices.keys() != client_indices.keys():
                 raise ValueError("client_eval_indices and client_indices have different keys. Use the same client ids.")
+            if isinstance(client_eval_indices, Sequence) and self.client_ids != [*client_indices]:
+                warnings.warn(
+                    "A list of client_eval_indices follows the sorted ids, not the order of client_indices. Pass a "
+                    "dict with the same keys.",
+                    stacklevel=2,
+                )
         elif isinstance(client_indices, NaturalShards) and len(client_indices) == len(client_indices.ids):
             self.client_ids, order, held_out = client_indices.ids, client_indices.size_order, self.client_eval_indices
             by_size = Numbering(

@@ -1,9 +1,11 @@
-"""A data module warns if a partition does not reach training."""
+"""A partition, its sizes and its held-out samples reach training, or the fit warns."""
 
 import pytest
 from federations import Classifier, samples, silent_trainer
+from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
-from lightning_fed.data import ClientDataModule, FederatedDataset
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientDataModule, ClientLoaders, FederatedDataset
 
 
 def test_the_default_partitioner_replaces_that_of_the_dataset():
@@ -11,7 +13,40 @@ def test_the_default_partitioner_replaces_that_of_the_dataset():
         ClientDataModule(FederatedDataset(samples(4), [[0], [1, 2, 3]]), num_clients=2)
 
 
-def test_a_plain_trainer_trains_on_held_out_samples():
+def test_a_plain_trainer_does_not_train_on_its_validation_samples():
     data = ClientDataModule(samples(8), num_clients=2, client_eval_split=0.25)
-    with pytest.warns(UserWarning, match="held-out samples are trained on"):
-        silent_trainer("auto", max_epochs=1).fit(Classifier(norm=False), data)
+    (trainer := silent_trainer("auto", max_epochs=1)).fit(Classifier(norm=False), data)
+    assert sorted([*trainer.train_dataloader.sampler, *trainer.val_dataloaders.dataset.indices]) == [*range(8)]
+    assert len(data.train_dataloader().sampler) == 8  # which a federated strategy may get next
+
+
+def fit(data):
+    silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(OfFirstLoader(norm=False), data)
+
+
+class OfFirstLoader(Classifier):
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch["own"] if isinstance(batch, dict) else batch, batch_idx)
+
+
+def test_a_subset_loses_the_partition():
+    with pytest.warns(UserWarning, match="loses its dataset's partition"):
+        fit(DataLoader(Subset(FederatedDataset(samples(8), [[0, 1], range(2, 8)]), range(6)), 2))
+
+
+def test_a_list_of_held_out_samples_beside_unsorted_ids():
+    with pytest.warns(UserWarning, match="follows the sorted ids"):
+        FederatedDataset(samples(4), {"b": [0], "a": [1]}, [[2], [3]])
+
+
+@pytest.mark.parametrize("sizes", [None, [2, 6]])
+@pytest.mark.parametrize("is_combined", [False, True])
+def test_a_common_dataset_hides_the_sizes_of_clients(is_combined, sizes, recwarn):
+    common, masks = samples(8), [[1] * 2 + [0] * 6, [0] * 2 + [1] * 6]
+    if is_combined:
+        own = ClientLoaders([DataLoader(samples(size), 2) for size in (2, 6)], sizes=sizes)
+        fit({"own": own, "common": DataLoader(common, 2)})
+    else:
+        samplers = [WeightedRandomSampler(mask, sum(mask)) for mask in masks]
+        fit(ClientLoaders([DataLoader(common, 2, sampler=each) for each in samplers], sizes=sizes))
+    assert any("count as equally large" in str(each.message) for each in recwarn) == (sizes is None)

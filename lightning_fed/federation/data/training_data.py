@@ -195,7 +195,12 @@ class SourceSetup:
                 stacklevel=1,
             )
         given = next((part.sizes for part in parts if part is not None and part.sizes), None)
-        return sources, [range(size) for size in given or self._samples(sources)]
+        samples = given or self._samples(sources)
+        if self._given and not given and len(samples) > len({*samples}) == 1:
+            from lightning_fed.federation.data.common_sizes import warn_of_common_size
+
+            warn_of_common_size([feed.source.loader for feed in sources.feeds.values()], sources.batches, parts)
+        return sources, [range(size) for size in samples]
 
     def _per_client(self, loader: Any, is_alone: bool) -> ClientLoaders | SplitLoader | None:
         from lightning_fed.federation.plan.sources.split import SplitLoader, can_split

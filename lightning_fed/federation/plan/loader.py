@@ -18,6 +18,7 @@ from torch.utils.data import (
     IterableDataset,
     RandomSampler,
     SequentialSampler,
+    Subset,
     TensorDataset,
     default_collate,
 )
@@ -187,6 +188,8 @@ def client_shards(dataset: Dataset[Any], num_clients: int, seed: int, *, sort: b
             f"{type(dataset).__name__} is not partitioned (no `client_indices`): its {size} samples are split IID "
             f"over {num_clients} clients. Use a ClientDataModule with a partitioner for another split."
         )
+        if num_clients > 1 and isinstance(dataset, Subset) and hasattr(dataset.dataset, "client_indices"):
+            rank_zero_warn("A Subset loses its dataset's partition, and is split IID. Partition the subset instead.")
         parts = permutation(size, Stream.SPLIT, seed).tensor_split(num_clients)
         # Sorted, so that one client alone, or a loader that does not shuffle, keeps the order of the data.
         return [(part.sort().values if sort else part).numpy() for part in parts]
