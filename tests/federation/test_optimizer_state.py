@@ -13,7 +13,7 @@ import timm.optim
 import torch
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from marks import ignore_checkpoint_notices
-from pytorch_optimizer import AdEMAMix, Lookahead
+from pytorch_optimizer import SPAM, AdEMAMix, Lookahead
 
 from lightning_fed import EControlStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.compression import Identity
@@ -137,3 +137,21 @@ def test_replicas_of_one_model_count_its_steps() -> None:
     counts = fit(strategy, AdEMAMix)
     assert strategy.bank.training.of(0)[0]["added to param_groups"] == {0: {"step": 12}}
     assert max(counts.counted.values()) == 11
+
+
+@pytest.mark.parametrize(
+    ("make", "precision"),
+    [(timm.optim.AdaBelief, "bf16-true"), (timm.optim.AdafactorBigVision, "32-true"), (SPAM, "32-true")],
+)
+def test_state_of_another_dtype_than_the_weights_is_resumed(make: Any, precision: str, tmp_path: Path) -> None:
+    whole, resumed = (FedAvgStrategy(num_clients=4, optimizer_state="keep") for _ in range(2))
+    fit(whole, make, precision=precision, callbacks=[SaveAfter(tmp_path / "middle.ckpt")])
+    fit(resumed, make, precision=precision, ckpt_path=tmp_path / "middle.ckpt")
+    torch.testing.assert_close(resumed.bank.rows.matrix, whole.bank.rows.matrix, rtol=0, atol=0)
+
+
+def test_resumed_state_follows_a_change_of_precision(tmp_path: Path) -> None:
+    first, resumed = (FedAvgStrategy(num_clients=4, optimizer_state="keep") for _ in range(2))
+    fit(first, torch.optim.Adam, callbacks=[SaveAfter(tmp_path / "middle.ckpt")])
+    fit(resumed, torch.optim.Adam, precision="64-true", ckpt_path=tmp_path / "middle.ckpt")
+    assert {entries["exp_avg"].dtype for entries in resumed.bank.training.of(0)[0].values()} == {torch.float64}

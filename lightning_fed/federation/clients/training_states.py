@@ -372,10 +372,14 @@ class TrainingStates:
         }
         return {
             "optimizers": states,
+            **({"weight dtypes": self._dtypes()} if states or others else {}),
             **({"other optimizers": others} if others else {}),
             "scaler": self._scales.get(self._stepper(client)),
             "gradients": gradients and [None if gradient is None else gradient.clone() for gradient in gradients],
         }
+
+    def _dtypes(self) -> str:
+        return " ".join(str(parameter.dtype) for parameter in self.parameters)
 
     def load(self, rows: Mapping[int, int], saved: dict[str, Any]) -> None:
         """Inverse of :meth:`saved`, for several clients; the optimizers' hyperparameters stay as they are.
@@ -385,9 +389,10 @@ class TrainingStates:
             saved: what they have together.
         """
         compute = self._placement.compute
-        self._load_optimizers(rows, saved["optimizers"], self.of)
+        casts = saved.get("weight dtypes") != self._dtypes()  # only a change of precision needs torch's casts
+        self._load_optimizers(rows, saved["optimizers"], self.of, casts)
         for model, states in saved.get("other optimizers", {}).items():
-            self._load_optimizers(rows, states, partial(self._of_other_model, model))
+            self._load_optimizers(rows, states, partial(self._of_other_model, model), casts)
         scales, gradients = (parts_of(saved[name], rows.values()) for name in ("scaler", "gradients"))
         for client, scale, kept in zip(rows, scales, gradients):
             if scale is not None:
@@ -399,7 +404,7 @@ class TrainingStates:
         return self._of_other_models[model].setdefault(client, [*map(fresh_state, self._initial_states)])
 
     def _load_optimizers(
-        self, rows: Mapping[int, int], saved: list[Any], states_of: Callable[[int], list[OptimizerState]]
+        self, rows: Mapping[int, int], saved: list[Any], states_of: Callable[[int], list[OptimizerState]], casts: bool
     ) -> None:
         compute = self._placement.compute
         for index, (optimizer, state) in enumerate(zip(self.optimizers, saved)):
@@ -407,9 +412,9 @@ class TrainingStates:
             groups = plain.state_dict()["param_groups"]
             plain.load_state_dict({"state": state, "param_groups": groups})  # of all clients: it takes long for each
             for number, entries in numbered(plain, plain.state).items():  # torch has cast them like their parameter
-                for name in COUNTS & entries.keys() if type(number) is int else ():
-                    if isinstance(count := state[number][name], Tensor):
-                        entries[name] = count.to(entries[name].device, copy=True)
+                for name in entries if type(number) is int and isinstance(entries, dict) else ():
+                    if name in COUNTS or not casts:
+                        entries[name] = moved(state[number][name], getattr(entries[name], "device", compute))
             # torch has moved only the entries of parameters.
             loaded: dict[Any, Any] = {
                 key: value if torch.is_tensor(key) else moved(value, compute) for key, value in plain.state.items()
