@@ -337,3 +337,15 @@ def test_a_plateau_scheduler_of_steps_resumes_exactly(step, stops, tmp_path):
         saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=step, save_top_k=-1)
         fitted(enable_checkpointing=True, callbacks=[saver])
     assert fitted(path).optimizers[0].param_groups[0]["lr"] == 0.001
+
+
+class PerturbsInputs(FastClassifier):
+    def training_step(self, batch, batch_idx):
+        inputs = batch[0].clone().requires_grad_()
+        super().training_step((inputs, batch[1]), batch_idx).backward()
+        return super().training_step((batch[0] + 0.1 * inputs.grad.sign(), batch[1]), batch_idx)
+
+
+def test_a_window_drops_what_its_first_step_has_backpropagated_as_in_plain_lightning():
+    strategies = "auto", FedAvgStrategy(num_clients=1)
+    assert_same(*(fit(each, loader(20), PerturbsInputs, accumulate_grad_batches=2) for each in strategies))

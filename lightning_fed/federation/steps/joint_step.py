@@ -242,7 +242,7 @@ class JointStep:
             output = local.training_step(step, *local.step_arguments)
             loss, extra = loss_and_extra(output, trainer.accumulate_grad_batches)
             self._outcome = None if loss is None else loss.detach().clone(), extra  # a CUDA graph reuses its outputs
-            if not self.bank.training.keep_gradients:
+            if local.passes.part.index % trainer.accumulate_grad_batches == 0:  # also what the step has backpropagated
                 self.bank.training.clear_gradients()
             if loss is not None and local.passes.is_plain:
                 backpropagate(loss)
