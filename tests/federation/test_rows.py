@@ -158,3 +158,12 @@ def test_a_reassigned_buffer_is_absorbed_into_the_bound_row() -> None:
     module(torch.ones(3))
     buffers.absorb((), may_resize=False, may_keep=False)
     assert torch.equal(rows.matrix, torch.full((2, 3), 0.5))
+
+
+def test_tensors_may_exchange_their_data() -> None:
+    first, second = nn.Parameter(torch.zeros(4)), nn.Parameter(torch.ones(4))
+    rows = Rows([first, second], 2)
+    rows.bind_row(0)
+    first.data, second.data = second.data, first.data
+    rows.take_over()
+    assert rows.matrix[0].tolist() == [1] * 4 + [0] * 4

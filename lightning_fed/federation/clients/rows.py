@@ -225,6 +225,10 @@ class Rows:
         pairs = [*zip(self.tensors, self._shown.views)]
         if self.module is not None:
             separate_views(self.module, [view for tensor, view in pairs if tensor.data_ptr() != view.data_ptr()])
+        places = {*self._shown.places}
+        for tensor, view in pairs:
+            if tensor.data_ptr() != view.data_ptr() and tensor.data_ptr() in places:
+                tensor.data = tensor.data.clone()  # it has another tensor's place, which may be overwritten first
         for number, (tensor, view) in enumerate(pairs):
             if tensor.data_ptr() != view.data_ptr():
                 if tensor.shape != view.shape:
