@@ -86,3 +86,15 @@ def test_fedau_does_not_count_held_out_clients():
         weight_after(fed.DittoStrategy(num_clients=4, new_clients=2, weighting=w)) for w in (fed.FedAU(), "uniform")
     ]
     torch.testing.assert_close(*weights)
+
+
+@pytest.mark.parametrize("every", [1, 2])
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_gradients_that_a_hook_carries_over_get_a_warning(every, set_to_none, recwarn):
+    class Carrying(Regression):
+        def optimizer_zero_grad(self, epoch, batch_idx, optimizer):
+            if batch_idx % every == 0:
+                optimizer.zero_grad(set_to_none)
+
+    silent_trainer(fed.FedAvgStrategy(num_clients=2), max_epochs=1).fit(Carrying(), DataLoader(X, 8))
+    assert any("carries gradients over" in str(each.message) for each in recwarn) == (every == 2)
