@@ -379,7 +379,7 @@ class TrainingStates:
         }
 
     def _dtypes(self) -> str:
-        return " ".join(str(parameter.dtype) for parameter in self.parameters)
+        return " ".join(sorted(map(str, {parameter.dtype for parameter in self.parameters})))
 
     def load(self, rows: Mapping[int, int], saved: dict[str, Any]) -> None:
         """Inverse of :meth:`saved`, for several clients; the optimizers' hyperparameters stay as they are.
@@ -413,7 +413,7 @@ class TrainingStates:
             plain.load_state_dict({"state": state, "param_groups": groups})  # of all clients: it takes long for each
             for number, entries in numbered(plain, plain.state).items():  # torch has cast them like their parameter
                 for name in entries if type(number) is int and isinstance(entries, dict) else ():
-                    if name in COUNTS or not casts:
+                    if (name in COUNTS or not casts) and name in state.get(number, ()):
                         entries[name] = moved(state[number][name], getattr(entries[name], "device", compute))
             # torch has moved only the entries of parameters.
             loaded: dict[Any, Any] = {

@@ -52,7 +52,7 @@ def shared_checkpoint(
         "weights": {name: tensor.detach().clone() for name, tensor in common.items() if name in shared},
         # Replicas of one model step with the same aggregated gradients.
         "optimizers": [
-            {"optimizers": state["optimizers"], "scaler": state["scaler"], "gradients": None, "own": {}}
+            {key: state.get(key) for key in ("optimizers", "scaler", "weight dtypes")} | {"gradients": None, "own": {}}
             for _, state in (groups if federation.algorithm.one_model else ())
         ],
         "callbacks": {**callback_states(trainer), "averages": averages_of(trainer, shared)},
