@@ -26,8 +26,10 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
             return hook()
         before, result = numbers_of(module), hook()
         first, *others = gather({key: [before.get(key), now] for key, now in numbers_of(module).items()})
+        has_run = "validation" in name and module.trainer.num_sanity_val_steps  # before it was watched
         for key, (old, new) in first.items():
-            theirs = [each[key][1] for each in others if key in each and each[key][0] == old != each[key][1]]
+            pairs = [each[key] for each in others if key in each]
+            theirs = [now for was, now in pairs if was != now and (was == old or (has_run and NORM not in key))]
             is_set = old != new and not (old is None and key.startswith(NORM))  # a new tensor may only keep predictions
             if key not in known and is_set and not all(math.isclose(new, x, rel_tol=1e-5) for x in theirs):
                 known.add(key)

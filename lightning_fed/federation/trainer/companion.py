@@ -156,7 +156,8 @@ class Companion(EngineCallback):
         def has_own(*hooks: str) -> bool:
             return any(is_users(getattr(getattr(each, hook), "__module__", None)) for each in owners for hook in hooks)
 
-        if has_own("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
+        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        if reloads or has_own("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
             from lightning_fed.federation.trainer.end_hook_values import EndHookValues
 
             EndHookValues(self.fit, trainer)

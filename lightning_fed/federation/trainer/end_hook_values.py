@@ -25,6 +25,7 @@ class EndHookValues:
         self._before: dict[str, float] = {}  # while such hooks run
         fit.patches.wrap(loop, "on_advance_end", self._run_hooks)
         fit.patches.wrap(loop.epoch_loop.val_loop, "on_run_end", self._run_hooks)
+        fit.patches.wrap(loop, "setup_data", self._watch)  # which reloads the data
         fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._dump)
         self._first_step = fit.patches.enter_context(Patches())
         if self._resumed:
@@ -35,6 +36,9 @@ class EndHookValues:
 
     def _run_hooks(self, run: Callable[[], Any]) -> Any:
         self._warn()
+        return self._watch(run)
+
+    def _watch(self, run: Callable[[], Any]) -> Any:
         with Patch(self, "_before", self._numbers()):
             result = run()
             self._compare()
@@ -61,6 +65,7 @@ class EndHookValues:
         now = self._numbers() if resumed else {}
         if names := [name for name, initial in resumed.items() if now.get(name) == initial == self._at_start.get(name)]:
             rank_zero_warn(
-                f"Hooks at the end of an epoch or a validation had changed {names[:5]}. As in plain Lightning, each "
-                "starts from its initial value after resuming. If training or a metric depends on it, use a buffer."
+                f"Hooks at the end of an epoch or a validation had changed {names[:5]}, or a reload of the data had. "
+                "As in plain Lightning, each starts from its initial value after resuming. If training or a metric "
+                "depends on it, use a buffer."
             )
