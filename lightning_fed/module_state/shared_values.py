@@ -82,6 +82,8 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     """The public attributes of parameters, the data module, the Trainer, hook objects and libraries' objects."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
     owners["precision_plugin"] = getattr(trainer, "precision_plugin", None)
+    of_data = getattr(owners["datamodule"], "__dict__", {})
+    owners |= {f"datamodule.{key}": each for key, each in of_data.items() if isinstance(each, torch.utils.data.Dataset)}
     hooks = (hook for layer in module.modules() for kind in TORCH_HOOKS for hook in getattr(layer, kind).values())
     of_hooks = {id(getattr(hook, "__self__", hook)) for hook in hooks}
     optimizers = [*map(id, getattr(trainer, "optimizers", ()))]  # whose schedulers are per client
