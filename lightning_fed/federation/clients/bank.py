@@ -6,7 +6,7 @@ integers in buffers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import accumulate
 from typing import Any
@@ -285,10 +285,11 @@ class ClientBank:
             return self.counters.matrix[self.slot(client)]
         return self._idle_counters.get(client, self._initial_counters)
 
-    def first_counts(self, span: slice) -> list[int]:
-        """Some integers of the first client for which they are not all zero; none if there is no such client."""
-        parts = (self.counters_of(client)[span] for client in sorted({*self.present, *self._idle_counters}))
-        return next((part.tolist() for part in parts if part.any()), [])
+    def first_counts(self, span: slice, among: Container[int]) -> list[int]:
+        """Some integers of the first of these clients for which they are not all zero; none if no client is here."""
+        clients = [client for client in sorted({*self.present, *self._idle_counters}) if client in among]
+        parts = (self.counters_of(client)[span] for client in clients)
+        return next((part.tolist() for part in parts if part.any()), [0] * bool(clients))
 
     def working_rows(self, clients: Sequence[int]) -> tuple[Tensor, Tensor, Tensor]:
         """What clients train on together: ``[M, P]`` parameters, ``[M, B]`` float buffers, ``[M, I]`` integer buffers.

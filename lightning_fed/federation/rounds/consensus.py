@@ -105,17 +105,22 @@ class Consensus:
         return sent.to(mean.device)
 
     def counters(self) -> Tensor:
-        """Its integer buffers: those of client 0, or where these are zero, of the first client that has counted."""
+        """Its integer buffers: client 0's, or where these are zero or untrained, of the first that has counted."""
         federation, bank = self.federation, self.federation.bank
         counters = bank.counters_of(0) if 0 in bank.clients else torch.zeros_like(bank.consensus[2])
         counters = federation.exchange.sum(counters.clone()) if len(counters) else counters
         ends = zip(bank.counter_layers, accumulate(layer.size for layer in bank.counter_layers))
         spans = [slice(end - layer.size, end) for layer, end in ends if "num_batches_tracked" not in layer.name]
+        if not spans:
+            return counters
+        trained = {*federation.turns.nonzero()[0].tolist(), *(federation.cohort if federation.joint_index else ())}
+        among = trained or range(federation.num_clients)
         # Else an idle client's flag would make a layer initialize itself again, and a hook's reset would not show.
-        if spans := [span for span in spans if not counters[span].any()]:
-            mine = [bank.first_counts(span) for span in spans]
+        if spans := [at for at in spans if not counters[at].any() or (len(counters[at]) == 1 and 0 not in among)]:
+            mine = [bank.first_counts(span, among) for span in spans]
             for span, of_ranks in zip(spans, zip(*federation.ranks.gather_plain(mine))):
-                counters[span] = counters.new_tensor(next(filter(None, of_ranks), 0))
+                if any(of_ranks):
+                    counters[span] = counters.new_tensor(next(filter(any, of_ranks), 0))
         return counters
 
     def means_of_frozen(self) -> dict[str, Tensor]:
