@@ -50,3 +50,13 @@ def test_a_common_dataset_hides_the_sizes_of_clients(is_combined, sizes, recwarn
         samplers = [WeightedRandomSampler(mask, sum(mask)) for mask in masks]
         fit(ClientLoaders([DataLoader(common, 2, sampler=each) for each in samplers], sizes=sizes))
     assert any("count as equally large" in str(each.message) for each in recwarn) == (sizes is None)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_joined_datasets_lose_their_batched_reads(is_own, recwarn):
+    class Batched(Subset):
+        def __getitems__(self, indices):
+            return [self[index] for index in indices]
+
+    fit(ClientLoaders([(Batched if is_own else Subset)(samples(4), range(4))] * 2, batch_size=2))
+    assert any("without their __getitems__" in str(each.message) for each in recwarn) == is_own

@@ -98,7 +98,8 @@ class ClientEvaluationData:
                 "evaluation loader is common to all clients. Pass ClientLoaders or a FederatedDataset for evaluation, "
                 "or set client_eval_split in the data module; evaluate='clients' uses the common data instead."
             )
-        if type(loader.sampler) is SubsetRandomSampler and indices is getattr(loader.dataset, "client_indices", None):
+        is_own_partition = indices is getattr(loader.dataset, "client_indices", None)
+        if is_own_partition and type(loader.sampler) is SubsetRandomSampler:
             chosen = {*map(int, loader.sampler.indices)}
             indices = [np.array([index for index in map(int, samples) if index in chosen]) for samples in indices]
         elif loader.batch_sampler is not None and not is_indexed(loader):

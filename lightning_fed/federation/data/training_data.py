@@ -33,6 +33,7 @@ from lightning_fed.federation.plan.sources.loaders import (
 )
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
 from lightning_fed.federation.plan.sources.state import shared_generators
+from lightning_fed.module_state.shared_values import is_users
 
 if TYPE_CHECKING:
     from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -87,6 +88,8 @@ def unwrap(data: Any, num_clients: int, joins: bool = True) -> Any:
     data.check_count(num_clients)
     if "sampler" in data.loader_options or not all(is_indexed(data.loader(client)) for client in range(num_clients)):
         return data
+    if (read := getattr(data.clients[0], "__getitems__", None)) and is_users(getattr(read, "__module__", "")):
+        rank_zero_warn("ClientLoaders reads datasets without their __getitems__. To use it, pass DataLoaders.")
     joined: ConcatDataset[Any] = ConcatDataset(data.clients)
     shards = np.split(np.arange(len(joined)), joined.cumulative_sizes[:-1])
     dataset = FederatedDataset(joined, shards)
