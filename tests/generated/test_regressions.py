@@ -29,6 +29,10 @@ NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
 PROGRAMS = {
+    "integer buffers are combined before a resumed round is planned": (
+        "resume",
+        {"strategy": "modest", "counts_classes": True, "updates_in_step": True, "save": "step", "save_at": 2},
+    ),
     "unfreezing between EControl's deferred steps": (
         "runs",
         {"strategy": "econtrol", "encoder": "unfrozen_later", "two_optimizers": "together", "thaws": True}

@@ -113,10 +113,10 @@ class Consensus:
         spans = [slice(end - layer.size, end) for layer, end in ends if "num_batches_tracked" not in layer.name]
         if not spans:
             return counters
-        trained = {*federation.turns.nonzero()[0].tolist(), *(federation.cohort if federation.joint_index else ())}
-        among = trained or range(federation.num_clients)
+        trained = {*(federation.turns.nonzero()[0].tolist() or range(federation.num_clients))}
+        among = trained.union(bank.present if federation.joint_index else ())
         # Else an idle client's flag would make a layer initialize itself again, and a hook's reset would not show.
-        if spans := [at for at in spans if not counters[at].any() or (len(counters[at]) == 1 and 0 not in among)]:
+        if spans := [at for at in spans if not counters[at].any() or (len(counters[at]) == 1 and 0 not in trained)]:
             mine = [bank.first_counts(span, among) for span in spans]
             for span, of_ranks in zip(spans, zip(*federation.ranks.gather_plain(mine))):
                 if any(of_ranks):
