@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from functools import cached_property
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
-from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler
+from torch.utils.data import DataLoader, Dataset, Subset
 
 from lightning_fed._lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import (
@@ -275,14 +275,14 @@ class ClientDataModule(LightningDataModule):
             collate_fn=self.collate_fn,
         )
 
-    def _sampler_of_plain_fit(self) -> SubsetRandomSampler | None:
-        """Without a federated strategy, nothing else keeps a fit from training on the samples that validate it."""
+    def _sampler_of_plain_fit(self) -> Iterable[int] | None:
         trainer, held_out = self.trainer, self.client_eval_split and self.train_dataset.client_eval_indices
         if not held_out or self.datasets.val is not None or trainer is None or hasattr(trainer.strategy, "federation"):
             return None
-        if (trainer.state.fn, trainer.state.status) != ("fit", "running") or not trainer.enable_validation:
-            return None
-        return SubsetRandomSampler(np.setdiff1d(np.arange(len(self.train_dataset)), np.concatenate(held_out)).tolist())
+        from lightning_fed.data.plain_fit import training_sampler
+
+        samples = np.setdiff1d(np.arange(len(self.train_dataset)), np.concatenate(held_out)).tolist()
+        return training_sampler(trainer, samples, self.batch_size, self.drop_last)
 
     @cached_property
     def _val_by_client(self) -> Dataset[Any] | None:

@@ -1,7 +1,12 @@
 """A partition, its sizes and its held-out samples reach training, or the fit warns."""
 
+import os
+
 import pytest
-from federations import Classifier, samples, silent_trainer
+import torch
+from federations import Classifier, FastClassifier, samples, silent_trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from ranks import run_ranks
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
 from lightning_fed import FedAvgStrategy
@@ -18,6 +23,41 @@ def test_a_plain_trainer_does_not_train_on_its_validation_samples():
     (trainer := silent_trainer("auto", max_epochs=1)).fit(Classifier(norm=False), data)
     assert sorted([*trainer.train_dataloader.sampler, *trainer.val_dataloaders.dataset.indices]) == [*range(8)]
     assert len(data.train_dataloader().sampler) == 8  # which a federated strategy may get next
+
+
+def samples_of_rank():
+    torch.manual_seed(int(os.environ["RANK"]))
+    data = ClientDataModule(samples(40), num_clients=2, client_eval_split=0.25)
+    (trainer := silent_trainer("ddp", max_epochs=1, devices=2)).fit(FastClassifier(norm=False), data)
+    return [*trainer.train_dataloader.sampler]
+
+
+@pytest.mark.integration
+def test_ranks_of_a_plain_fit_divide_the_training_samples():
+    first, second = run_ranks(2, samples_of_rank)
+    assert len(first + second) == len({*first, *second}) == 30
+    assert first != sorted(first)
+
+
+class Scheduled(FastClassifier):
+    def configure_optimizers(self):
+        optimizer, steps = super().configure_optimizers(), self.trainer.estimated_stepping_batches
+        return [optimizer], [
+            {"scheduler": torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, steps), "interval": "step"}
+        ]
+
+
+@pytest.mark.parametrize("kind", [FastClassifier, Scheduled])
+def test_a_plain_fit_resumes_late_in_an_epoch_that_included_held_out_samples(kind, tmp_path):
+    def run(split, path=None, **options):
+        data = ClientDataModule(samples(8), num_clients=2, client_eval_split=split, batch_size=2)
+        (trainer := silent_trainer("auto", max_epochs=2, **options)).fit(kind(norm=False), data, ckpt_path=path)
+        return trainer.global_step
+
+    keep = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=3, save_top_k=-1)
+    expected = run(0.0, callbacks=[keep], enable_checkpointing=True)
+    with pytest.warns(UserWarning, match="from a longer epoch"):
+        assert run(0.25, tmp_path / "step=3.ckpt") == expected
 
 
 def fit(data):
