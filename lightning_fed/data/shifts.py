@@ -211,10 +211,16 @@ def rotated(angles: np.ndarray, index: int, sample: Any) -> Any:
         raise ValueError("RotatedDomains found no image in a sample. Return tuples or dicts with a tensor [C, H, W].")
     angle = float(angles[index])
 
+    def is_image(value: Tensor) -> bool:
+        return value.dim() == 3 and (value.is_floating_point() or len(value) > 1)
+
+    has_image = any(map(is_image, tensors.values()))  # otherwise one channel of integers is a gray image
+
     def turned(value: Tensor) -> Tensor:
         if value.dim() == 2:
             return rotate(value[None], angle, InterpolationMode.NEAREST)[0]
-        blends = angle % 90 and value.dtype not in (torch.int64, torch.bool)
+        is_mask = value.dtype in (torch.int64, torch.bool) or (has_image and not is_image(value))
+        blends = angle % 90 and not is_mask
         return rotate(value, angle, InterpolationMode.BILINEAR if blends else InterpolationMode.NEAREST)
 
     return replaced(

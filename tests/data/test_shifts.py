@@ -97,8 +97,9 @@ def test_concepts_keep_the_type_of_labels(kind):
 
 @pytest.mark.parametrize("shape", [(8, 8), (1, 8, 8)])
 @pytest.mark.parametrize("angle", [90, 30])
-def test_masks_turn_with_their_images(shape, angle):
-    mask = 7 * torch.ones(8, 8).triu().long()
+@pytest.mark.parametrize("dtype", [torch.int64, torch.uint8])
+def test_masks_turn_with_their_images(shape, angle, dtype):
+    mask = 7 * torch.ones(8, 8).triu().to(dtype)
     samples = [(mask[None].float(), mask.view(shape), torch.eye(2))]
     image, turned, other = ClientDataModule(samples, num_clients=1, partitioner=RotatedDomains([angle])).train_dataset[
         0
