@@ -60,6 +60,19 @@ class NormalizedLogits(Net):
         return self.last(super().forward(x))
 
 
+class FailingBeforeLastNorm(NormalizedLogits):
+    def forward(self, x):
+        logits = Net.forward(self, x)
+        if not self.training:
+            raise KeyError("auxiliary output")
+        return self.last(logits)
+
+
+def test_heterofl_warns_of_a_norm_that_it_cannot_reach():
+    with pytest.warns(UserWarning, match="cannot measure the statistics of 'last'"):
+        fit(fed.HeteroFLStrategy, FailingBeforeLastNorm())
+
+
 @pytest.mark.parametrize("pools", [False, True])
 def test_heterofl_measures_every_norm(pools):
     net = fit(fed.HeteroFLStrategy, NormalizedLogits(), pool_statistics=pools).eval()

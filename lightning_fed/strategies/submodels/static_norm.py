@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.second_pass import training_loss
@@ -53,13 +53,16 @@ def read_inputs(
         for name, layer in norms.items():
             patches.wrap(layer, "forward", partial(forward, name))
         head.read(module, batch)
-        if unread:  # they follow the head, where the step may fail in evaluation mode
-            with (
-                suppress(Exception, HeadReached),
-                torch.no_grad(),
-                module.trainer.precision_plugin.train_step_context(),
-            ):
-                training_loss(module, batch)
+        try:
+            if unread:  # they follow the head
+                with suppress(HeadReached), torch.no_grad(), module.trainer.precision_plugin.train_step_context():
+                    training_loss(module, batch)
+        except Exception as error:
+            if unread:
+                rank_zero_warn(
+                    f"HeteroFL cannot measure the statistics of {min(unread)!r}: in evaluation mode, training_step "
+                    f"raises {type(error).__name__}. If predictions use that layer, let the step run in that mode."
+                )
 
 
 def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:
