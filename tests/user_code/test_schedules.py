@@ -7,7 +7,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 from ranks import run_ranks
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, TensorDataset
@@ -285,3 +285,14 @@ def test_a_short_window_of_fine_tuning_leaves_the_rate_of_training_alone(sizes):
     trainer = silent_trainer(fed.FineTunedFedAvgStrategy(finetune_lr=0.5), max_epochs=1, accumulate_grad_batches=2)
     trainer.fit(Slope(None), data)
     assert trainer.optimizers[0].param_groups[0]["lr"] == 0.1
+
+
+def test_an_occasional_read_of_global_step_is_not_taken_for_counting(recwarn):
+    def read(trainer, module, outputs, batch, batch_idx):
+        return batch_idx == 0 and trainer.global_step
+
+    options = {"accumulate_grad_batches": 2, "callbacks": pl.callbacks.LambdaCallback(on_train_batch_end=read)}
+    silent_trainer(fed.FedAvgStrategy(num_clients=2), max_epochs=2, **options).fit(
+        FastClassifier(), loaders(clients(2))[0]
+    )
+    assert not [each for each in recwarn if "was idle" in str(each.message)]

@@ -15,17 +15,17 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch
 def watch_idle_steps(fit: Fit, trainer: Trainer) -> None:
     """For a fit that accumulates gradients; in any other, each minibatch ends with a step."""
     last_read: dict[int, int] = {}
-    ending: list[ClientBatch] = []
+    ending: list[tuple[ClientBatch, int]] = []
 
     def call_end(call: Callable[..., None], outputs: Any, part: ClientBatch) -> None:
-        ending.append(part)
+        ending.append((part, last_read.pop(part.client, trainer.global_step)))  # an occasional read detects no step
         call(outputs, part)
         ending.clear()
 
     def compare(reader: str) -> None:
-        for part in ending:
+        for part, before in ending:
             step = trainer.global_step
-            if last_read.get(part.client, step) != step and not part.steps_optimizer:
+            if before != step and not part.steps_optimizer:
                 warnings.warn(
                     f"{reader} reads global_step, which has advanced while this client was idle. If the hook takes "
                     "that for an optimizer step, it counts one too many. Count in on_before_optimizer_step instead.",
