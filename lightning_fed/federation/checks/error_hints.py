@@ -33,6 +33,13 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
             new_message=f"{error}. This hook gets outputs only where the consensus model is evaluated on its rank. "
             "Log in the step, or use evaluate='consensus' or 'personal'.",
         )
+    if isinstance(error, AttributeError) and error.name in getattr(module, "_hparams_initial", ()):
+        _augment_message(
+            error,
+            pattern="'AttributeDict' object has no attribute",
+            new_message=f"{error}. Lightning removes a hyperparameter that cannot be pickled, such as the data module "
+            "of a federated Trainer. Keep it in an attribute, or read self.trainer.datamodule.",
+        )
     if isinstance(error, IsADirectoryError) and DIRECTORY in str(error.filename):
         error.strerror = "This directory holds the clients of a checkpoint. Pass the .ckpt file beside it"
     _augment_message(
