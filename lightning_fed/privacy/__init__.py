@@ -110,7 +110,7 @@ class UserLevelPrivacy:
 
     def epsilon(self, rounds: int, cohort_size: int, num_clients: int) -> float:
         """What the accountant states after so many rounds; 0 before the first one."""
-        return self._composed({(self.noise_multiplier, cohort_size, num_clients): rounds}) if rounds else 0.0
+        return self._composed({(self.noise_multiplier, cohort_size, num_clients): rounds}) if rounds > 0 else 0.0
 
     def _composed(self, history: _History) -> float:
         found = [(rounds, *rdp_of_round(self.sampling, *kind)) for kind, rounds in history.items() if rounds > 0]

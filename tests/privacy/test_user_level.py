@@ -306,7 +306,7 @@ def test_epsilon_continues_in_later_fits_of_the_same_module(tmp_path, monkeypatc
     trainer = fit_privately(strategy, module, 1)
     assert strategy.epsilon() == strategy.measure(strategy.exchange)["epsilon"] == after[3]
     assert any(f"epsilon={after[3]} at delta=0.001 after 3 rounds" in note for note in notes)
-    assert strategy.epsilon(1) == after[1]
+    assert strategy.epsilon(1) == after[1] and strategy.epsilon(-1) == 0
     trainer.save_checkpoint(tmp_path / "second.ckpt")
     trainer.fit_loop.max_epochs = 2
     trainer.fit(module, loaders(clients(3))[0])
