@@ -21,6 +21,7 @@ from lightning_fed import (
     DIFF2Strategy,
     FedAvgStrategy,
     FedHyperStrategy,
+    ServerStrategy,
     UserLevelPrivacy,
     VirtualClock,
 )
@@ -382,3 +383,16 @@ def test_earlier_rounds_keep_their_cost_if_a_later_fit_has_more_clients_or_noise
     (resumed := new_strategy()).privacy.noise_multiplier = noise
     silent_trainer(resumed, max_epochs=2).fit(module, data, ckpt_path=path)
     assert resumed.epsilon() == expected(2)
+
+
+@pytest.mark.parametrize("clipping", ["whole", "layers", "layers_by_size"])
+def test_all_messages_of_an_upload_are_clipped_together(clipping):
+    class TwoMessages(ServerStrategy):
+        def server_step(self, rows):
+            y, other = self.upload(rows, torch.ones_like(rows))
+            found.append(torch.cat([y - self.x, other]).numpy())
+            self.move_to(y)
+
+    found, strategy = [], TwoMessages(cohort_size=1, weighting="uniform", privacy=private(clipping=clipping))
+    fit_privately(strategy, Classifier(norm=False), 1)
+    assert np.linalg.norm(found[0] - CLIP * NOISE * SECRET.noise(0, len(found[0]))) == pytest.approx(CLIP, abs=1e-4)

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from lightning_fed.aggregation.centered_clipping import CenteredClipping
 from lightning_fed.aggregation.robust import RobustMix
+from lightning_fed.compression import Layer
 from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_upload, robust_average, step_from_center
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
@@ -155,7 +156,8 @@ class PrivateMean(Aggregation):
             count = float(federation.exchange.sum(torch.tensor([bits], dtype=torch.float64)))
             federation.exchange.sent_bytes += weights > 0  # the bit travels with the update
             self.clip = adaptive.next_clip(clip, count + count_noise * float(noise[-1]), size)
-        clipping = UpdateClipping(clip, privacy.clipping, federation.layers) if clip else None
+        rest = Layer("further messages", start[sum(layer.size for layer in federation.layers) :].shape)
+        clipping = UpdateClipping(clip, privacy.clipping, [*federation.layers, rest]) if clip else None
         for message in mine:
             if clipping is None:
                 message.copy_(origin)
