@@ -12,6 +12,7 @@ import pytest
 import torch
 from federations import Classifier, clients, loaders, samples, silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
 from opacus.accountants.analysis.rdp import compute_rdp, get_privacy_spent
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
@@ -396,3 +397,28 @@ def test_all_messages_of_an_upload_are_clipped_together(clipping):
     found, strategy = [], TwoMessages(cohort_size=1, weighting="uniform", privacy=private(clipping=clipping))
     fit_privately(strategy, Classifier(norm=False), 1)
     assert np.linalg.norm(found[0] - CLIP * NOISE * SECRET.noise(0, len(found[0]))) == pytest.approx(CLIP, abs=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round", "ignore:You're resuming")
+def test_each_upload_of_a_round_has_its_own_noise_and_cost(tmp_path):
+    class TwoUploads(ServerStrategy):
+        phases = ("first", "second")
+
+        def start_phase(self, phase, rows, exchange):
+            if phase == "second":
+                noise.append(self.upload(rows) - self.x)
+
+        def server_step(self, rows):
+            noise.append((y := self.upload(rows)) - self.x)
+            self.move_to(y)
+
+    noise, path = [], tmp_path / "between.ckpt"
+    save = LambdaCallback(on_train_batch_end=lambda t, *_: t.global_step == 3 and t.save_checkpoint(path))
+    for resumed in None, path:
+        strategy = TwoUploads(local_steps=2, weighting="uniform", privacy=private())
+        trainer = silent_trainer(strategy, max_epochs=2, callbacks=[save])
+        with pytest.warns(UserWarning, match="several times per round"):
+            trainer.fit(Classifier(norm=False, lr=0.0), loaders(clients(3))[0], ckpt_path=resumed)
+        assert strategy.epsilon() == pytest.approx(private().epsilon(4, 3, 3))
+    assert abs(np.corrcoef(noise[0], noise[1])[0, 1]) < 0.2
+    torch.testing.assert_close(noise[4:], noise[1:4])

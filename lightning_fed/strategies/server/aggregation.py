@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.aggregation.centered_clipping import CenteredClipping
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.compression import Layer
@@ -127,16 +128,32 @@ class PrivateMean(Aggregation):
     ) -> None:
         self.privacy, self.cohort_size = privacy, cohort_size
         self._federation, self._earlier = federation, earlier or EarlierFits()
-        self.clip, self._first_kind = privacy.clip, self._kind
+        self.clip, self._first_kind = privacy.clip, self._kind()
+        self._uploads: dict[int, int] = {}  # the latest round that had any, and their number
         secret = Secret.draw(privacy.secret_seed)
         if self._earlier.rounds:  # a `secret_seed` must not repeat the noise of an earlier fit
             secret = Secret(secret.generator(Stream.PRIVACY, 0, self._earlier.rounds).bytes(SECRET_BYTES))
         self._keep_secret(federation.ranks.gather_plain(secret.key.hex())[0])
 
-    @property
-    def _kind(self) -> tuple[float, int, int]:
-        """What decides the cost of a round."""
-        return float(self.privacy.noise_multiplier), int(self.cohort_size), int(self._federation.num_clients)
+    def _kind(self, uploads: int = 1) -> tuple[float, int, int]:
+        """What decides the cost of a round. The k uploads of one cohort are a Gaussian mechanism with z / sqrt(k)."""
+        multiplier = float(self.privacy.noise_multiplier / uploads**0.5)
+        return multiplier, int(self.cohort_size), int(self._federation.num_clients)
+
+    def _spend(self, size: int) -> np.ndarray:
+        """Account for an upload, and return its own N(0, 1) ``[size]``."""
+        round, history = self._federation.round, self._earlier.history
+        before = self._uploads.get(round, 0)
+        self._uploads = {round: before + 1}
+        history[self._kind(before + 1)] = history.get(self._kind(before + 1), 0) + 1
+        if not before:
+            return self._secret.noise(round, size)
+        history[self._kind(before)] -= 1
+        rank_zero_warn(
+            "The strategy uploads several times per round, so the planned epsilon and epsilon(rounds) are too low. "
+            "Read epsilon() after the fit, or pass all messages to one upload."
+        )
+        return self._secret.generator(Stream.PRIVACY, round, -before).standard_normal(size)
 
     def _keep_secret(self, key: str) -> None:
         """Draw noise and cohorts from this secret from now on."""
@@ -147,8 +164,7 @@ class PrivateMean(Aggregation):
 
     def of(self, messages: Tensor, start: Tensor, weights: np.ndarray, federation: Federation) -> Tensor:
         privacy, clip, size = self.privacy, self.clip, self.cohort_size
-        noise, multiplier = self._secret.noise(federation.round, len(start) + 1), privacy.noise_multiplier
-        self._earlier.history[self._kind] = self._earlier.history.get(self._kind, 0) + 1
+        noise, multiplier = self._spend(len(start) + 1), privacy.noise_multiplier
         origin, mine = start.to(messages.dtype), [messages[slot] for slot in federation.contributing_slots]
         if (adaptive := privacy.adaptive_clipping) is not None:
             multiplier, count_noise = adaptive.split(multiplier, size)
@@ -174,14 +190,17 @@ class PrivateMean(Aggregation):
 
     def state(self) -> dict[str, Any]:
         state: dict[str, Any] = {"secret": self._secret.key.hex(), "earlier_rounds": self._earlier.rounds}
-        if self._earlier.history.keys() - {self._first_kind}:
+        if uploads := self._uploads.get(self._federation.round):  # of an earlier phase
+            state["uploads"] = uploads
+        if uploads or self._earlier.history.keys() - {self._first_kind}:
             state["history"] = [[*kind, rounds] for kind, rounds in self._earlier.history.items()]
         return state | self.adapted
 
     def load_state(self, state: dict[str, Any]) -> None:
         self._keep_secret(state["secret"])
+        self._uploads = {self._federation.round: state.get("uploads", 0)}
         self._earlier.rounds = state.get("earlier_rounds", 0)
         saved = {(z, S, N): rounds for z, S, N, rounds in state.get("history", ())}
-        self._earlier.history = saved or {self._kind: self._earlier.rounds + self._federation.round}
+        self._earlier.history = saved or {self._kind(): self._earlier.rounds + self._federation.round}
         if self.adapted:
             self.clip = state["clip"]
