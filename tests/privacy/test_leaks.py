@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from federations import FastClassifier, clients, samples, silent_trainer
+from federations import Classifier, FastClassifier, clients, samples, silent_trainer
 from torch.utils.data import DataLoader
 
 import lightning_fed as fed
@@ -13,8 +13,9 @@ SETTINGS = {"clip": 1.0, "noise_multiplier": 1.0, "delta": 1e-3}
 DATA = samples(16)
 
 
-def private():
-    return fed.FedAvgStrategy(num_clients=2, sample_privacy=fed.SampleLevelPrivacy(**SETTINGS))
+def private(max_epsilon=None, **options):
+    privacy = fed.SampleLevelPrivacy(**SETTINGS, max_epsilon=max_epsilon)
+    return fed.FedAvgStrategy(num_clients=2, sample_privacy=privacy, **options)
 
 
 def test_a_layer_in_a_checkpoint_does_not_refer_to_the_training_module(tmp_path):
@@ -127,3 +128,20 @@ def test_a_budget_that_cannot_continue_warns():
     for num_clients in (2, 3):
         with pytest.warns(UserWarning, match="has spent up to 3.473"):
             silent_trainer(strategy, max_epochs=1).fit(module, DataLoader(clients(num_clients), 4))
+
+
+@pytest.mark.parametrize(("kind", "limit"), [(user_level, {}), (private, {}), (private, {"max_epsilon": 99.0})])
+def test_evaluating_an_older_checkpoint_keeps_epsilon_or_warns(kind, limit, tmp_path, recwarn):
+    def epsilon_after(call, strategy, epochs=1, **options):
+        trainers.append(silent_trainer(strategy, max_epochs=epochs))
+        getattr(trainers[-1], call)(module, DataLoader(DATA, 8), **options)
+        return min(strategy.epsilon(), max(strategy.client_epsilons()))
+
+    strategy, module, trainers = kind(evaluate="clients", **limit), Classifier(norm=False), []
+    first = epsilon_after("fit", strategy)
+    trainers[0].save_checkpoint(path := tmp_path / "first.ckpt")
+    second = epsilon_after("fit", strategy)
+    assert epsilon_after("validate", strategy, ckpt_path=path) == (first if limit else second)
+    assert any(f"has spent {second:.4g}" in str(each.message) for each in recwarn) == bool(limit)
+    assert epsilon_after("fit", strategy) == epsilon_after("fit", kind(), 2 if limit else 3)
+    assert epsilon_after("validate", kind(evaluate="clients"), ckpt_path=path) == first

@@ -434,7 +434,16 @@ class DPSGD(Extension):
         return self.accountants.state() | ({"earlier_steps": self._earlier_steps} if self._earlier_steps else {})
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Inverse of :meth:`state`."""
-        state = dict(state)
-        self._seed_after(state.pop("earlier_steps", 0))
+        """Inverse of :meth:`state`, but evaluating an older checkpoint does not undo what the module has spent."""
+        state, saved = dict(state), deepcopy(self.accountants)
+        earlier_steps = state.pop("earlier_steps", 0)
+        saved.load_state(state)
+        if not self._is_fitting and saved.total_steps() < self.accountants.total_steps():
+            if not (self.privacy.max_epsilon or self.privacy.target_epsilon):  # else the next fit might not start
+                return
+            rank_zero_warn(
+                f"Epsilon goes back to this checkpoint's, although the module has spent {self.epsilons().max():.4g}. "
+                "Report that value, or evaluate with another strategy object."
+            )
+        self._seed_after(earlier_steps)
         self.accountants.load_state(state)

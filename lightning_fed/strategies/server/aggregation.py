@@ -199,8 +199,11 @@ class PrivateMean(Aggregation):
     def load_state(self, state: dict[str, Any]) -> None:
         self._keep_secret(state["secret"])
         self._uploads = {self._federation.round: state.get("uploads", 0)}
-        self._earlier.rounds = state.get("earlier_rounds", 0)
-        saved = {(z, S, N): rounds for z, S, N, rounds in state.get("history", ())}
-        self._earlier.history = saved or {self._kind(): self._earlier.rounds + self._federation.round}
+        earlier, round = self._earlier, self._federation.round
+        rounds = state.get("earlier_rounds", 0) + round
+        if self._federation.bank.module.trainer.state.fn == "fit" or rounds > earlier.rounds:  # else nothing is undone
+            saved = {(z, S, N): count for z, S, N, count in state.get("history", ())}
+            earlier.rounds, earlier.history = rounds, saved or {self._kind(): rounds}
+        earlier.rounds -= round
         if self.adapted:
             self.clip = state["clip"]
