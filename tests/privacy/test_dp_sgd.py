@@ -18,7 +18,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import FedAvgStrategy, GossipStrategy, SampleLevelPrivacy
+from lightning_fed import FedAvgStrategy, GossipStrategy, SampleLevelPrivacy, UserLevelPrivacy
 from lightning_fed.data import ClientLoaders
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.randomness import Stream
@@ -320,7 +320,25 @@ class LoggingCallback(Callback):
         module.log("train/of_callback", 1.0)
 
 
+def check_local_buffers_under_user_level_privacy(site):
+    """Site 0 keeps its buffer constant, and site 1 writes its data into it."""
+
+    class Tracking(site_runs.Net):
+        def forward(self, features):
+            self.mean.lerp_(features.mean(), site / 2)
+            return super().forward(features)
+
+    (module := Tracking()).register_buffer("mean", torch.tensor(0.1))
+    privacy = UserLevelPrivacy(CLIP, NOISE, DELTA)
+    strategy = FedAvgStrategy(data="own", weighting="uniform", float_buffers="local", privacy=privacy)
+    with warnings.catch_warnings(record=True) as found:
+        warnings.simplefilter("always")
+        site_runs.trainer_of(strategy).fit(module, site_runs.training_loader(site))
+    assert any("a site saves its own" in str(each.message) for each in found) == (module.mean != 0.1) == bool(site)
+
+
 def train_site(site):
+    check_local_buffers_under_user_level_privacy(site)
     sent, gather = [], Ranks._gather_bytes
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Ranks, "_gather_bytes", lambda self, content: sent.append(content) or gather(self, content))

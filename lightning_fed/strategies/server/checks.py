@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Any
 
 import torch
@@ -88,6 +89,13 @@ def check_private_round(strategy: Any) -> None:
         rank_zero_warn(
             f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon holds "
             "only if it does not depend on training data. Register it as a buffer with persistent=False."
+        )
+    buffers, saved = strategy.bank.buffers.matrix, strategy.bank.consensus[1]
+    if strategy.federation.ranks.are_sites and not torch.allclose(buffers, saved.to(buffers), 0, 0, equal_nan=True):
+        warnings.warn(
+            "The reported epsilon does not hold for the buffers that training changes: a site saves its own, without "
+            "noise. Register them with persistent=False, or release only the parameters.",
+            stacklevel=1,
         )
     if frozen := [name for name, parameter in strategy.bank.named_parameters() if not parameter.requires_grad]:
         warn_of_untrained(strategy, "The privacy noise", frozen)
