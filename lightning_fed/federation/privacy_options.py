@@ -1,10 +1,12 @@
-"""The setting that turns local steps into steps of DP-SGD."""
+"""The setting that turns local steps into steps of DP-SGD, and what it shares with user-level privacy."""
 
 from __future__ import annotations
 
+import warnings
 from typing import Literal
 
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers, given
+from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.selection import load
 
 
@@ -80,4 +82,13 @@ class SampleLevelPrivacy:
         return (
             f"SampleLevelPrivacy(clip={self.clip}, {noise}={getattr(self, noise)}, delta={self.delta}, "
             f"loss_reduction={self.loss_reduction!r}{', noise_per_client=True' * self.noise_per_client})"
+        )
+
+
+def warn_of_new_buffers(bank: ClientBank) -> None:
+    if names := [name for name, place in bank.own.places.items() if place.is_in_state_dict]:
+        warnings.warn(
+            f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon holds "
+            "only if it does not depend on training data. Register it as a buffer with persistent=False.",
+            stacklevel=1,
         )

@@ -52,7 +52,7 @@ from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.secret import SECRET_BYTES, Secret
-from lightning_fed.federation.privacy_options import SampleLevelPrivacy
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy, warn_of_new_buffers
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
@@ -418,12 +418,7 @@ class DPSGD(Extension):
                 "missing values, and the learning rate.",
                 stacklevel=1,
             )
-        if names := [name for name, place in self.federation.bank.own.places.items() if place.is_in_state_dict]:
-            warnings.warn(
-                f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon "
-                "holds only if it does not depend on training data. Register it as a buffer with persistent=False.",
-                stacklevel=1,
-            )
+        warn_of_new_buffers(self.federation.bank)
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
 
     def epsilons(self) -> np.ndarray:

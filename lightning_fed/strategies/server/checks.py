@@ -10,6 +10,7 @@ import torch
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, given
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
+from lightning_fed.federation.privacy_options import warn_of_new_buffers
 from lightning_fed.federation.rounds.momentum import check_sgd
 from lightning_fed.federation.selection import load
 from lightning_fed.privacy import UserLevelPrivacy, announce, check_buffers, check_frozen, check_schedulers
@@ -85,11 +86,7 @@ def allows_momentum(part: object) -> bool:
 
 def check_private_round(strategy: Any) -> None:
     """Warn of what hooks and steps have changed since :func:`check_private_fit`."""
-    if names := [name for name, place in strategy.bank.own.places.items() if place.is_in_state_dict]:
-        rank_zero_warn(
-            f"A training step has set {names[0]!r}, which is saved with the weights but gets no noise. Epsilon holds "
-            "only if it does not depend on training data. Register it as a buffer with persistent=False."
-        )
+    warn_of_new_buffers(strategy.bank)
     buffers, saved = strategy.bank.buffers.matrix, strategy.bank.consensus[1]
     if strategy.federation.ranks.are_sites and not torch.allclose(buffers, saved.to(buffers), 0, 0, equal_nan=True):
         warnings.warn(
