@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from typing import Literal
+from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers, given
 from lightning_fed.federation.clients.bank import ClientBank
@@ -92,3 +93,12 @@ def warn_of_new_buffers(bank: ClientBank) -> None:
             "only if it does not depend on training data. Register it as a buffer with persistent=False.",
             stacklevel=1,
         )
+
+
+class SpentByModule(WeakKeyDictionary[Any, Any]):
+    """Keeps no module alive, but is pickled and copied like a dict."""
+
+    __deepcopy__: Any = None  # the inherited one would keep the original modules as keys
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (), None, None, self.items()

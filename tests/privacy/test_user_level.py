@@ -1,5 +1,6 @@
 """Poisson cohorts, adaptive clipping and DIFF2 against their equations."""
 
+import copy
 import gc
 import math
 import pickle
@@ -352,7 +353,7 @@ def test_the_rounds_of_earlier_modules_survive_pickling():
     fits, first = EarlierFits(), nn.Linear(1, 1)
     fits.switch_to(first, 0)
     fits.switch_to(nn.Linear(1, 1), 3)
-    fits, first = pickle.loads(pickle.dumps((fits, first)))
+    fits, first = copy.deepcopy(pickle.loads(pickle.dumps((fits, first))))
     fits.switch_to(first, 1)
     assert fits.rounds == 3
 

@@ -9,9 +9,8 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -52,7 +51,7 @@ from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.secret import SECRET_BYTES, Secret
-from lightning_fed.federation.privacy_options import SampleLevelPrivacy, warn_of_new_buffers
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy, SpentByModule, warn_of_new_buffers
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
@@ -85,14 +84,11 @@ class DPSGD(Extension):
         self.accountants = kind(privacy.noise_multiplier, privacy.delta)
         self._trained: LightningModule | None = None
         self._ledger: Ledger | None = None  # of the last fit at a site
-        self._spent: WeakKeyDictionary[LightningModule, Accountants] = WeakKeyDictionary()  # in earlier fits
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_spent": dict(self._spent)}  # weak references cannot be pickled
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        spent = {module: each for module, each in state.get("_spent", {}).items() if module is not None}
-        vars(self).update(state, _spent=WeakKeyDictionary(spent))
+    @cached_property
+    def _spent(self) -> SpentByModule:
+        """The accountants of earlier fits."""
+        return SpentByModule()
 
     # -------------------------------------------------------------------------------------------------------- set-up
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -22,6 +21,7 @@ from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_u
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream
+from lightning_fed.federation.privacy_options import SpentByModule
 from lightning_fed.privacy import SECRET_BYTES, Secret, SecretSample, UserLevelPrivacy, _History
 
 
@@ -87,9 +87,9 @@ class EarlierFits:
 
     module: nn.Module | None = None
     rounds: int = 0
-    totals: WeakKeyDictionary[nn.Module, int] = field(default_factory=WeakKeyDictionary)  # of the earlier modules
+    totals: SpentByModule = field(default_factory=SpentByModule)  # of the earlier modules
     history: _History = field(default_factory=dict)  # with the current fit's rounds
-    histories: WeakKeyDictionary[nn.Module, _History] = field(default_factory=WeakKeyDictionary)
+    histories: SpentByModule = field(default_factory=SpentByModule)
 
     def switch_to(self, module: nn.Module, current_round: int) -> None:
         """Add the current fit's rounds to its module's total, and continue from the total of ``module``."""
@@ -97,15 +97,9 @@ class EarlierFits:
             self.totals[self.module], self.histories[self.module] = self.rounds + current_round, self.history
         self.module, self.rounds, self.history = module, self.totals.get(module, 0), self.histories.get(module, {})
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Weak references cannot be pickled."""
-        return {**vars(self), "totals": dict(self.totals), "histories": dict(self.histories)}
-
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"history": {}, **state})
-        for name in ("totals", "histories"):
-            known = {module: spent for module, spent in state.get(name, {}).items() if module is not None}
-            setattr(self, name, WeakKeyDictionary(known))
+        vars(self).update(vars(EarlierFits()) | state)  # earlier releases have pickled fewer fields
+        self.totals = SpentByModule({module: rounds for module, rounds in self.totals.items() if module is not None})
 
 
 class PrivateMean(Aggregation):
