@@ -72,10 +72,10 @@ class PoissonDataset(JointDataset):
     def __sample(self, round: int, part: ClientBatch) -> PoissonBatch:
         data = self.__clients[part.client]
         step, within = divmod(part.index, data.accumulate)
-        key = round, part.client, step
+        key, data_seed = (round, part.client, step), self.__secret.seed(Stream.DATA)
 
         def load(indices: Any, *subkey: int) -> Any:
-            seed = derive_seed(Stream.DATA, self.__secret.seed(Stream.DATA), *key, *subkey)
+            seed = derive_seed(Stream.DATA, data_seed, *key, *subkey)
             return data.dataset.collated_with_seed(torch.tensor(indices, dtype=torch.int64), seed, round)
 
         chosen = data.indices[self.__secret.generator(Stream.SHUFFLE, *key).random(len(data.indices)) < data.rate]
