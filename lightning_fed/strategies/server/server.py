@@ -379,7 +379,9 @@ class ServerStrategy(LocalWorkMixin):
         if trainer.state.fn == TrainerFn.FITTING:
             checks.check_plain_steps(self)
             if self.privacy is not None:
-                checks.check_private_fit(self, trainer, self._earlier_fits.rounds)
+                from lightning_fed.strategies.server.privacy_checks import check_private_fit
+
+                check_private_fit(self, trainer, self._earlier_fits.rounds)
 
     @override
     def on_train_start(self) -> None:
@@ -417,7 +419,9 @@ class ServerStrategy(LocalWorkMixin):
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
         if self.privacy is not None:
-            checks.check_private_round(self)
+            from lightning_fed.strategies.server.privacy_checks import check_private_round
+
+            check_private_round(self)
         if self.averages_once and self.float_buffers == "mix" and self.bank.buffers.width:
             receive = partial(setattr, self, "server_buffers")
             exchange.upload_along(self.bank.buffers.matrix, self._shares(self._weights_in(None)), receive)
