@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from numbers import Integral
 from typing import Any
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
@@ -13,7 +14,8 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.participation import UniformSample
+from lightning_fed.federation.plan.pacing import Pacing
+from lightning_fed.federation.plan.participation import Participation, UniformSample
 from lightning_fed.federation.plan.sources.source import MAX_REPLAYED
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -25,7 +27,7 @@ from lightning_fed.isolation.repeat import feeds_with_workers, next_phase, strat
 from lightning_fed.isolation.samples import Samples
 from lightning_fed.isolation.sandbox import is_forked, keep_autograd_forkable
 from lightning_fed.isolation.segment import Segment, Settings
-from lightning_fed.strategies.cohorts.client_curriculum import ClientCurriculum
+from lightning_fed.module_state.shared_values import is_users
 
 FIRST_ROUNDS = 10  # after which one client is repeated per round, unless some have not had their turn
 BOUNDARY_CLIENTS = 2  # one of them may be the client whose value all others get
@@ -79,7 +81,7 @@ class IsolationCheck(EngineCallback):
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if samples_one_client(strategy_of(trainer)):
+        if samples_one_client(strategy_of(trainer).federation, trainer.ckpt_path is not None):
             raise ValueError("IsolationCheck needs two clients per round. Run it with a cohort_size of at least 2.")
         settings = Settings(trainer, Samples(self.timeout), self.tolerance, self.timeout)
         fit = CheckedFit(settings, self.num_clients)
@@ -231,18 +233,28 @@ class CheckedFit:
             rank_zero_warn(f"IsolationCheck leaves a part of the fit unchecked: it {obstacle}")
 
 
+def sampling_rule(federation: Federation) -> Participation:
+    rule = federation.participation
+    return rule._sampling if isinstance(rule, Pacing) else rule
+
+
 def waits_for_clients(federation: Federation) -> bool:
-    """Whether a curriculum admits too few clients for two to share a process, but will admit enough."""
-    rule = getattr(federation.participation, "clients", federation.participation)  # a sample curriculum wraps its rule
+    """Whether an adaptive rule admits too few clients for two to share a process, but its size allows enough."""
+    rule = sampling_rule(federation)
+    size = getattr(rule, "size", None)
     admitted = int(federation.sampler.turns_in(federation.round).any(axis=0).sum())
-    return isinstance(rule, ClientCurriculum) and admitted <= federation.ranks.world_size < rule.size
+    return rule.looks and isinstance(size, Integral) and admitted <= federation.ranks.world_size < int(size)
 
 
-def samples_one_client(strategy: FederatedStrategy) -> bool:
+def samples_one_client(federation: Federation, is_resumed: bool) -> bool:
     """Whether every round is known to train a single client."""
-    federation, rule = strategy.federation, strategy.federation.participation
-    keeps_cohort = type(federation.algorithm).cohort_of_phase is Algorithm.cohort_of_phase
-    return keeps_cohort and type(rule) is UniformSample and rule.cohort_size(federation.num_trained) == 1
+    outer, rule = federation.participation, sampling_rule(federation)
+    if type(federation.algorithm).cohort_of_phase is not Algorithm.cohort_of_phase:
+        return False
+    if type(outer) is UniformSample:
+        return outer.cohort_size(federation.num_trained) == 1
+    may_exceed_size = rule.may_be_empty or any(is_users(type(each).__module__) for each in (outer, rule))
+    return not (is_resumed or may_exceed_size) and getattr(rule, "size", None) == 1  # a short resumed fit only warns
 
 
 def obstacle(trainer: Trainer) -> str | None:
