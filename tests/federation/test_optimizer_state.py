@@ -155,3 +155,39 @@ def test_resumed_state_follows_a_change_of_precision(tmp_path: Path) -> None:
     fit(first, torch.optim.Adam, callbacks=[SaveAfter(tmp_path / "middle.ckpt")])
     fit(resumed, torch.optim.Adam, precision="64-true", ckpt_path=tmp_path / "middle.ckpt")
     assert {entries["exp_avg"].dtype for entries in resumed.bank.training.of(0)[0].values()} == {torch.float64}
+
+
+class Accumulating(torch.optim.Optimizer):
+    """Adds 1 to a count with each step, in place if the count is a tensor."""
+
+    def __init__(self, parameters: Any, lr: Any, where: str, start: Any, key: str = "count") -> None:
+        super().__init__(parameters, {"lr": lr, key: start})
+        self.where, self.key, self.count = where, key, 0
+
+    def store(self) -> Any:
+        stores = {"group": self.param_groups[0], "defaults": self.defaults, "attribute": vars(self)}
+        return stores.get(self.where, self.state)
+
+    def step(self, closure: Any = None) -> None:
+        if closure is not None:
+            closure()
+        self.store().setdefault(self.key, 0)
+        self.store()[self.key] += 1
+
+
+def assert_counts_per_client(*settings: Any, wrap: Any = lambda inner: inner) -> None:
+    made = []
+
+    def make(parameters: Any, lr: float) -> Any:
+        made.append(inner := Accumulating(parameters, lr, *settings))
+        return wrap(inner)
+
+    def check(trainer: Any, *_: Any) -> None:
+        assert made[-1].store().get(made[-1].key, 0) == trainer.strategy.joint_index
+
+    fit(FedAvgStrategy(num_clients=4), make, callbacks=[pl.callbacks.LambdaCallback(on_before_optimizer_step=check)])
+
+
+@pytest.mark.parametrize(("where", "key"), [("group", "count"), ("group", "lr"), ("defaults", "count")])
+def test_what_a_step_writes_in_place_is_each_clients_own(where: str, key: str) -> None:
+    assert_counts_per_client(where, torch.zeros(()), key)

@@ -14,7 +14,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.values import ABSENT, copied, equal, named_tensors, refill
+from lightning_fed.federation.clients.values import (
+    ABSENT,
+    CONSTANTS,
+    atoms_of,
+    copied,
+    equal,
+    has_graph,
+    is_constant,
+    is_leaf,
+    marks_of,
+    named_tensors,
+    refill,
+)
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
@@ -95,14 +107,15 @@ def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
 
 
 MUTABLE = "lr", "betas"  # hyperparameters that may be changed in place
-ATTRIBUTES = -1  # stands for an optimizer's own attributes, beside the numbers of its parameter groups
+ATTRIBUTES, DEFAULTS = -1, -2  # stand for an optimizer's attributes and `defaults`, beside the numbers of its groups
 Entries = dict[int, dict[str, Any]]  # of an optimizer's parameter groups, by their numbers
 Groups = list[tuple[dict[str, Any], dict[str, Any], int, Entries]]  # each with a copy, its number, and clients' entries
 
 
 def places_of(optimizer: Optimizer) -> dict[int, dict[str, Any]]:
     """Where an optimizer may write beside its ``state``."""
-    return {ATTRIBUTES: vars(optimizer), **dict(enumerate(optimizer.param_groups))}
+    defaults, groups = getattr(optimizer, "defaults", None), dict(enumerate(optimizer.param_groups))
+    return {ATTRIBUTES: vars(optimizer), DEFAULTS: defaults if isinstance(defaults, dict) else {}, **groups}
 
 
 def copy_of(optimizer: Optimizer) -> Entries:
@@ -114,8 +127,15 @@ def is_entry(place: int, value: Any) -> bool:
     return place != ATTRIBUTES or type(value) in (int, float) or isinstance(value, Tensor)
 
 
+def is_mutable(value: Any) -> bool:
+    """Whether it is data that can change in place, without parameters or opaque objects."""
+    if is_constant(value) or type(value) is tuple:
+        return False
+    return all(is_constant(atom) or (is_leaf(atom) and not has_graph(atom)) for atom in atoms_of(value))
+
+
 class GroupEntries:
-    """What optimizers write into their own parameter groups and attributes: a client's, as their state is.
+    """What optimizers write into their own parameter groups, defaults and attributes: a client's, as their state is.
 
     Some count steps there, and some learn their step size (Prodigy). Schedulers write there at other times, for all
     clients.
@@ -131,6 +151,7 @@ class GroupEntries:
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
         self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
+        self._contents: list[tuple[int, str, Any, Any, Any]] = []  # its mutable values: place, key, value, copy, marks
 
     def _groups(self) -> Groups:
         groups = {  # an optimizer inside of another one has the same groups
@@ -169,10 +190,12 @@ class GroupEntries:
         owners = {wrapper, optimizer}
         before, hidden, outer = copy_of(optimizer), hidden_state(*owners), self._watched
         self._watched = optimizer, before
+        self._copy_contents(optimizer)
         try:
             yield
         finally:
             self._watched = outer
+        self._find_writes(optimizer)
         replaced = set()
         for index, place in places_of(optimizer).items():
             old = before.get(index, {})
@@ -180,8 +203,7 @@ class GroupEntries:
                 continue
             entries = [key for key, value in place.items() if is_entry(index, value)]
             if changed := [key for key in entries if key not in old or differs(place[key], old[key])]:
-                number = next(number for number, known in enumerate(self.optimizers) if known is optimizer)
-                begin = self.initial[number].setdefault(index, {})
+                begin = self._initial_of(optimizer).setdefault(index, {})
                 begin.update({key: old.get(key, ABSENT) for key in changed if key not in begin})
                 replaced |= {key for key in changed if index == ATTRIBUTES}
         written = {name for name, _ in hidden_state(*owners) - hidden} - replaced
@@ -193,12 +215,41 @@ class GroupEntries:
             raise ValueError(f"{problem}, so the clients of a rank would share them. {fix}")
         rank_zero_warn(f"{problem}, so checkpoints omit them, and each rank has those of its own client. {fix}")
 
+    def _initial_of(self, optimizer: Any) -> Entries:
+        return next((begin for each, begin in zip(self.optimizers, self.initial) if each is optimizer), {})
+
+    def _copy_contents(self, optimizer: Optimizer) -> None:
+        known, memo = self._initial_of(optimizer), dict[int, Any]()
+        self._contents = [
+            (index, key, value, copied(value, memo), marks_of(value))
+            for index, place in places_of(optimizer).items()
+            for key, value in (() if index == ATTRIBUTES else place.items())
+            if type(value) not in CONSTANTS
+            and key not in ("params", "param_names", *known.get(index, ()))
+            and is_mutable(value)
+        ]
+
+    def _find_writes(self, optimizer: Optimizer) -> None:
+        """Make what has changed in place since :meth:`_copy_contents` a client's."""
+        while self._contents:
+            index, key, value, old, marks = self._contents.pop()
+            would_wait = any(not tensor.is_cpu for _, tensor in named_tensors(value))
+            if not ((would_wait and marks == marks_of(value)) or equal(value, old)):
+                self._initial_of(optimizer).setdefault(index, {}).setdefault(key, old)
+                if key in MUTABLE:  # the next turn restores the contents of the original
+                    place = places_of(optimizer)[index]
+                    place[key] = copied(place[key])
+
     def as_user(self, code: Callable[..., Any], /, *args: Any) -> Any:
         """Run a closure or a hook inside :meth:`watch`. The numbers that it writes are not the optimizer's state."""
         if self._watched is None:
             return code(*args)
-        (optimizer, before), start = self._watched, copy_of(self._watched[0])
-        result = code(*args)
+        optimizer, before = self._watched
+        has_contents = bool(self._contents)  # not inside other user code
+        self._find_writes(optimizer)
+        start, result = copy_of(optimizer), code(*args)
+        if has_contents:
+            self._copy_contents(optimizer)
         for index, place in places_of(optimizer).items():
             if not has_same_entries(place, old := start.get(index, {})):
                 written = {key: value for key, value in place.items() if old.get(key, ABSENT) is not value}
@@ -208,9 +259,7 @@ class GroupEntries:
 
     def has_attribute(self, optimizer: Any, name: str) -> bool:
         """Whether an optimizer's step was seen to write one of its attributes."""
-        return any(
-            each is optimizer and name in b.get(ATTRIBUTES, ()) for each, b in zip(self.optimizers, self.initial)
-        )
+        return name in self._initial_of(optimizer).get(ATTRIBUTES, ())
 
     def expect(self, number: int, own: Entries) -> None:
         """Know what an optimizer writes from what clients have of it in a checkpoint, before it writes there again."""
@@ -228,10 +277,13 @@ class GroupEntries:
         taken: list[Entries] = []
         for optimizer, groups in zip(self.optimizers, self.initial):
             own: Entries = {}
+            memo: dict[int, Any] = {}
             for index, begin in groups.items():
                 group = places_of(optimizer)[index]
                 own[index] = {key: group.pop(key) for key in begin if key in group}
-                group.update({key: value for key, value in begin.items() if value is not ABSENT})
+                group.update(
+                    {key: copied(x, memo) if is_mutable(x) else x for key, x in begin.items() if x is not ABSENT}
+                )
             taken.append(own)
         return taken
 
