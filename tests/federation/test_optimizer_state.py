@@ -191,3 +191,19 @@ def assert_counts_per_client(*settings: Any, wrap: Any = lambda inner: inner) ->
 @pytest.mark.parametrize(("where", "key"), [("group", "count"), ("group", "lr"), ("defaults", "count")])
 def test_what_a_step_writes_in_place_is_each_clients_own(where: str, key: str) -> None:
     assert_counts_per_client(where, torch.zeros(()), key)
+
+
+class Combined(torch.optim.Optimizer):
+    def __init__(self, *optimizers: Any) -> None:
+        super().__init__([group for each in optimizers for group in each.param_groups], {})
+        self.optimizers = optimizers
+
+    def step(self, closure: Any = None) -> None:
+        closure()
+        for each in self.optimizers:
+            each.step()
+
+
+@pytest.mark.parametrize(("where", "wrap"), [("attribute", Lookahead), ("defaults", Lookahead), ("state", Combined)])
+def test_an_inner_optimizer_is_each_clients_own(where: str, wrap: Any) -> None:
+    assert_counts_per_client(where, 0, wrap=wrap)

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from lightning_fed.federation.clients.values import (
     copied,
     equal,
     has_graph,
+    inner_of,
     is_constant,
     is_leaf,
     marks_of,
@@ -36,16 +38,26 @@ OptimizerState = defaultdict[Any, dict[Any, Any]]
 ADDED = "added to param_groups"
 
 
-def with_inner(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
+def with_inner(optimizers: Iterable[Optimizer], in_collections: bool = True) -> list[Optimizer]:
     """These, and the optimizers that they wrap (Lookahead and its kind); each has a state that clients share if unseen.
 
-    A wrapper whose ``state`` is that of the one inside is left out.
+    A wrapper whose ``state`` is that of the one inside is left out. Those in a wrapper's lists and dictionaries come
+    last, because checkpoints may lack them.
     """
     found: list[Optimizer] = []
-    for optimizer in optimizers:
+    collected: list[Optimizer] = []
+
+    def add(optimizer: Optimizer) -> None:
         if not isinstance(getattr(type(optimizer), "state", None), property):
             found.append(optimizer)
-        found += with_inner(value for value in vars(optimizer).values() if isinstance(value, Optimizer))
+        for value in vars(optimizer).values():
+            if isinstance(value, Optimizer):
+                add(value)
+        for value in added_attributes(optimizer).values() if in_collections else ():
+            collected.extend(x for x in inner_of(value) if isinstance(x, Optimizer) and x not in collected)
+
+    for optimizer in chain(optimizers, (each for each in collected if each not in found)):
+        add(optimizer)
     return found
 
 
@@ -99,9 +111,9 @@ def plain_optimizer(optimizer: Optimizer) -> Optimizer:
     return Optimizer([{**group} for group in optimizer.param_groups] or [{"params": []}], {})
 
 
-def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
-    """The name and the mark of each tensor that optimizers keep outside their ``state``, other than parameters."""
-    attributes = [item for each in optimizers for item in added_attributes(each).items()]
+def hidden_state(optimizer: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
+    """The name and the mark of each tensor that an optimizer keeps outside its ``state``, other than parameters."""
+    attributes = added_attributes(optimizer).items()
     found = [(name, tensor) for name, value in attributes for _, tensor in named_tensors(value)]
     return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
 
@@ -109,6 +121,7 @@ def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
 MUTABLE = "lr", "betas"  # hyperparameters that may be changed in place
 ATTRIBUTES, DEFAULTS = -1, -2  # stand for an optimizer's attributes and `defaults`, beside the numbers of its groups
 Entries = dict[int, dict[str, Any]]  # of an optimizer's parameter groups, by their numbers
+Places = dict[tuple[Optimizer, int], dict[str, Any]]  # the same of several optimizers
 Groups = list[tuple[dict[str, Any], dict[str, Any], int, Entries]]  # each with a copy, its number, and clients' entries
 
 
@@ -118,8 +131,14 @@ def places_of(optimizer: Optimizer) -> dict[int, dict[str, Any]]:
     return {ATTRIBUTES: vars(optimizer), DEFAULTS: defaults if isinstance(defaults, dict) else {}, **groups}
 
 
-def copy_of(optimizer: Optimizer) -> Entries:
-    return {index: {**place} for index, place in places_of(optimizer).items()}
+def watched_places(optimizers: list[Optimizer]) -> Places:
+    """Of an optimizer and those inside it. What they share belongs to the outermost."""
+    found = {id(x): ((each, index), x) for each in reversed(optimizers) for index, x in places_of(each).items()}
+    return dict(found.values())
+
+
+def copy_of(places: Places) -> Places:
+    return {at: {**place} for at, place in places.items()}
 
 
 def is_entry(place: int, value: Any) -> bool:
@@ -150,8 +169,8 @@ class GroupEntries:
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
-        self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
-        self._contents: list[tuple[int, str, Any, Any, Any]] = []  # its mutable values: place, key, value, copy, marks
+        self._watched: tuple[list[Optimizer], Places] | None = None  # those that step, and what they had before
+        self._contents: list[tuple[Any, str, Any, Any, Any]] = []  # mutable values: place, key, value, copy, marks
 
     def _groups(self) -> Groups:
         groups = {  # an optimizer inside of another one has the same groups
@@ -186,75 +205,76 @@ class GroupEntries:
         Raises:
             ValueError: if it keeps something for parameters where clients cannot be told apart.
         """
-        wrapper, optimizer = optimizer, (with_inner([optimizer]) or [optimizer])[0]  # whose state is kept
-        owners = {wrapper, optimizer}
-        before, hidden, outer = copy_of(optimizer), hidden_state(*owners), self._watched
-        self._watched = optimizer, before
-        self._copy_contents(optimizer)
+        inner = with_inner([optimizer]) or [optimizer]
+        main = (with_inner([optimizer], in_collections=False) or [optimizer])[0]
+        places, hidden = watched_places(inner), {each: hidden_state(each) for each in (optimizer, *inner)}
+        before, outer = copy_of(places), self._watched
+        self._watched = inner, before
+        self._copy_contents(places)
         try:
             yield
         finally:
             self._watched = outer
-        self._find_writes(optimizer)
+        self._find_writes(places := watched_places(inner))
         replaced = set()
-        for index, place in places_of(optimizer).items():
-            old = before.get(index, {})
-            if has_same_entries(place, old):
+        for (owner, index), place in places.items():
+            if has_same_entries(place, old := before.get((owner, index), {})):
                 continue
-            entries = [key for key, value in place.items() if is_entry(index, value)]
-            if changed := [key for key in entries if key not in old or differs(place[key], old[key])]:
-                begin = self._initial_of(optimizer).setdefault(index, {})
-                begin.update({key: old.get(key, ABSENT) for key in changed if key not in begin})
-                replaced |= {key for key in changed if index == ATTRIBUTES}
-        written = {name for name, _ in hidden_state(*owners) - hidden} - replaced
-        if not written:
-            return
-        problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`"
+            for key, value in place.items():
+                is_passed_on = owner is not main and key == "lr"  # a wrapper may copy the common rate
+                if is_entry(index, value) and not is_passed_on and (key not in old or differs(value, old[key])):
+                    self._initial_of(owner).setdefault(index, {}).setdefault(key, old.get(key, ABSENT))
+                    replaced |= {key} if index == ATTRIBUTES else set()
+        for owner, marks in hidden.items():
+            if written := {name for name, _ in hidden_state(owner) - marks} - replaced:
+                self._report_hidden(owner, min(written), is_error=self._are_shared and owner in (optimizer, main))
+
+    def _report_hidden(self, optimizer: Optimizer, name: str, is_error: bool) -> None:
+        problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{name}`, outside of its `state`"
         fix = "Use another optimizer. If it averages weights, use Lightning's EMAWeightAveraging callback instead."
-        if self._are_shared:
+        if is_error:
             raise ValueError(f"{problem}, so the clients of a rank would share them. {fix}")
-        rank_zero_warn(f"{problem}, so checkpoints omit them, and each rank has those of its own client. {fix}")
+        effect = "the clients of a rank share them" if self._are_shared else "each rank has those of its own client"
+        rank_zero_warn(f"{problem}, so checkpoints omit them, and {effect}. {fix}")
 
     def _initial_of(self, optimizer: Any) -> Entries:
         return next((begin for each, begin in zip(self.optimizers, self.initial) if each is optimizer), {})
 
-    def _copy_contents(self, optimizer: Optimizer) -> None:
-        known, memo = self._initial_of(optimizer), dict[int, Any]()
+    def _copy_contents(self, places: Places) -> None:
+        memo: dict[int, Any] = {}
         self._contents = [
-            (index, key, value, copied(value, memo), marks_of(value))
-            for index, place in places_of(optimizer).items()
+            ((owner, index), key, value, copied(value, memo), marks_of(value))
+            for (owner, index), place in places.items()
             for key, value in (() if index == ATTRIBUTES else place.items())
-            if type(value) not in CONSTANTS
-            and key not in ("params", "param_names", *known.get(index, ()))
-            and is_mutable(value)
+            if type(value) not in CONSTANTS and key not in ("params", "param_names")
+            if is_mutable(value) and key not in self._initial_of(owner).get(index, ())
         ]
 
-    def _find_writes(self, optimizer: Optimizer) -> None:
+    def _find_writes(self, places: Places) -> None:
         """Make what has changed in place since :meth:`_copy_contents` a client's."""
         while self._contents:
-            index, key, value, old, marks = self._contents.pop()
+            (owner, index), key, value, old, marks = self._contents.pop()
             would_wait = any(not tensor.is_cpu for _, tensor in named_tensors(value))
             if not ((would_wait and marks == marks_of(value)) or equal(value, old)):
-                self._initial_of(optimizer).setdefault(index, {}).setdefault(key, old)
+                self._initial_of(owner).setdefault(index, {}).setdefault(key, old)
                 if key in MUTABLE:  # the next turn restores the contents of the original
-                    place = places_of(optimizer)[index]
-                    place[key] = copied(place[key])
+                    places[owner, index][key] = copied(places[owner, index][key])
 
     def as_user(self, code: Callable[..., Any], /, *args: Any) -> Any:
         """Run a closure or a hook inside :meth:`watch`. The numbers that it writes are not the optimizer's state."""
         if self._watched is None:
             return code(*args)
-        optimizer, before = self._watched
-        has_contents = bool(self._contents)  # not inside other user code
-        self._find_writes(optimizer)
-        start, result = copy_of(optimizer), code(*args)
+        (owners, before), has_contents = self._watched, bool(self._contents)  # none inside other user code
+        self._find_writes(places := watched_places(owners))
+        start, result = copy_of(places), code(*args)
+        places = watched_places(owners)  # the code may have added or replaced groups
         if has_contents:
-            self._copy_contents(optimizer)
-        for index, place in places_of(optimizer).items():
-            if not has_same_entries(place, old := start.get(index, {})):
+            self._copy_contents(places)
+        for at, place in places.items():
+            if not has_same_entries(place, old := start.get(at, {})):
                 written = {key: value for key, value in place.items() if old.get(key, ABSENT) is not value}
-                is_kept = index == ATTRIBUTES and any(map(torch.is_tensor, written.values()))
-                before.setdefault(index, {}).update({} if is_kept else written)
+                is_kept = at[1] == ATTRIBUTES and any(map(torch.is_tensor, written.values()))
+                before.setdefault(at, {}).update({} if is_kept else written)
         return result
 
     def has_attribute(self, optimizer: Any, name: str) -> bool:
