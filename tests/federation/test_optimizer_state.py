@@ -13,7 +13,7 @@ import timm.optim
 import torch
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from marks import ignore_checkpoint_notices
-from pytorch_optimizer import SPAM, AdEMAMix, Lookahead
+from pytorch_optimizer import SPAM, TRAC, AdEMAMix, Lookahead
 
 from lightning_fed import EControlStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.compression import Identity
@@ -124,11 +124,16 @@ def test_weights_that_an_optimizer_goes_back_to_are_those_of_the_round() -> None
         assert torch.equal(slow, weights)
 
 
-@pytest.mark.parametrize("policy", ["keep", "reset"])
-def test_an_optimizer_around_another_one_is_resumed(policy: Any, tmp_path: Path) -> None:
+def trac(parameters: Any, lr: float) -> TRAC:
+    """Has parameters as keys inside of ``state["trac"]``."""
+    return TRAC(torch.optim.SGD(parameters, lr), num_coefs=8)
+
+
+@pytest.mark.parametrize(("make", "policy"), [(lookahead, "keep"), (lookahead, "reset"), (trac, "reset")])
+def test_an_optimizer_around_another_one_is_resumed(make: Any, policy: Any, tmp_path: Path) -> None:
     whole, resumed = (FedAvgStrategy(num_clients=4, optimizer_state=policy) for _ in range(2))
-    fit(whole, lookahead, callbacks=[SaveAfter(tmp_path / "middle.ckpt")])
-    fit(resumed, lookahead, seed=1, ckpt_path=tmp_path / "middle.ckpt")
+    fit(whole, make, callbacks=[SaveAfter(tmp_path / "middle.ckpt")])
+    fit(resumed, make, seed=1, ckpt_path=tmp_path / "middle.ckpt")
     np.testing.assert_array_equal(all_rows(resumed), all_rows(whole))
 
 

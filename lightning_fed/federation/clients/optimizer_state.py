@@ -103,7 +103,16 @@ def numbered(optimizer: Optimizer, state: OptimizerState) -> dict[Any, Any]:
     """A state as torch saves it: by the numbers of parameters."""
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     numbers = {id(parameter): number for number, parameter in enumerate(parameters)}
-    return {numbers.get(id(key), key): entries for key, entries in state.items()}
+    return with_inner_keys(optimizer, {numbers.get(id(key), key): x for key, x in state.items()}, as_names=True)
+
+
+def with_inner_keys(optimizer: Optimizer, state: dict[Any, Any], *, as_names: bool) -> dict[Any, Any]:
+    """Replace the parameters in ``state[name][parameter]`` by names for a checkpoint, or the reverse."""
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    pairs = ((parameter, f"parameter {number}") for number, parameter in enumerate(parameters))
+    keys: dict[Any, Any] = dict(pairs) if as_names else {name: parameter for parameter, name in pairs}
+    named = {name: inner for name, inner in state.items() if isinstance(name, str) and type(inner) is dict}
+    return state | {name: {keys.get(key, key): x for key, x in inner.items()} for name, inner in named.items()}
 
 
 def plain_optimizer(optimizer: Optimizer) -> Optimizer:

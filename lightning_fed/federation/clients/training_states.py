@@ -24,6 +24,7 @@ from lightning_fed.federation.clients.optimizer_state import (
     numbered,
     plain_optimizer,
     with_inner,
+    with_inner_keys,
 )
 from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.stacked_states import parts_of
@@ -420,7 +421,9 @@ class TrainingStates:
                 key: value if torch.is_tensor(key) else moved(value, compute) for key, value in plain.state.items()
             }
             self.entries.expect(index, loaded.get(ADDED, {}))
-            for client, entries in zip(rows, parts_of(loaded, rows.values())):
+            for client, entries in zip(
+                rows, parts_of(with_inner_keys(optimizer, loaded, as_names=False), rows.values())
+            ):
                 own: OptimizerState = defaultdict(dict, entries)
                 for parameter in filter(is_sharded, own):
                     own[parameter] = {key: self._like(parameter, value) for key, value in own[parameter].items()}
