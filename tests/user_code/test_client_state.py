@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import FedAvgStrategy, GossipStrategy, MoDeSTStrategy
 from lightning_fed.data import FederatedDataset
+from lightning_fed.federation.clients.rows import Rows
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
@@ -222,3 +223,14 @@ class LearnsItsRate(torch.optim.SGD):
 
 def test_a_learned_step_size_is_each_clients_own() -> None:
     assert_apart(lambda: Net(LearnsItsRate))
+
+
+@pytest.mark.parametrize("offset", [4, 1], ids=["aligned", "misaligned"])
+def test_a_transposed_weight_reaches_its_row(offset: int) -> None:
+    weight = torch.nn.Parameter(torch.arange(4.0).view(2, 2))
+    rows = Rows([torch.zeros(offset), weight], 2)
+    rows.bind_row(0)
+    rows.align()
+    weight.data = weight.data.t()
+    rows.take_over()
+    assert rows.matrix[:, offset:].tolist() == [[0, 2, 1, 3], [0, 1, 2, 3]]

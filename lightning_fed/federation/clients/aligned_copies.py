@@ -35,7 +35,7 @@ class AlignedCopies:
         """Point these parameters at copies of their views, except those whose storage user code has replaced."""
         for index in indices:
             parameter, view = parameters[index], views[index]
-            if parameter.data_ptr() == view.data_ptr():
+            if not has_left(parameter, view):
                 if index not in self._copies:
                     self._copies[index] = self._allocate(view)
                 parameter.data = self._copies[index]
@@ -48,7 +48,7 @@ class AlignedCopies:
             return
         copy_all([(view, copy) for _, view, copy in self._in_use])
         for parameter, view, copy in self._in_use:
-            if parameter.data_ptr() == copy.data_ptr():
+            if not has_left(parameter, copy):
                 parameter.data = view
             else:  # user code may keep the storage that it has replaced
                 self._copies = {index: each for index, each in self._copies.items() if each is not copy}
@@ -60,6 +60,11 @@ class AlignedCopies:
             return view.new_empty(view.shape)
         size = view[0].numel()
         return view.new_empty(len(view), size + -size % PARAMETER_ALIGNMENT)[:, :size].view(view.shape)
+
+
+def has_left(tensor: Tensor, view: Tensor) -> bool:
+    """Whether a tensor was given other memory than a view's, or the same in another order, as by a transposition."""
+    return tensor.data_ptr() != view.data_ptr() or (tensor.stride() != view.stride() and tensor.shape == view.shape)
 
 
 def copy_all(pairs: list[tuple[Tensor, Tensor]]) -> None:

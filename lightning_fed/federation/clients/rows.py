@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
-from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
+from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies, has_left
 from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.values import HOST
 from lightning_fed.module_state.weight_views import separate_views
@@ -203,7 +203,9 @@ class Rows:
     def has_replaced_storage(self) -> bool:
         """Whether user code has given a tensor other storage, so that the bound vector may be out of date."""
         self._aligned.write_back()
-        return [*map(Tensor.data_ptr, self.tensors)] != self._shown.places
+        if [*map(Tensor.data_ptr, self.tensors)] != self._shown.places:
+            return True
+        return not all(map(Tensor.is_contiguous, self.tensors)) and any(map(has_left, self.tensors, self._shown.views))
 
     def bind_copy(self) -> Tensor:
         """Bind a new vector with the tensors' present values, and leave the bound one unchanged."""
@@ -224,13 +226,13 @@ class Rows:
             return
         pairs = [*zip(self.tensors, self._shown.views)]
         if self.module is not None:
-            separate_views(self.module, [view for tensor, view in pairs if tensor.data_ptr() != view.data_ptr()])
+            separate_views(self.module, [view for tensor, view in pairs if has_left(tensor, view)])
         places = {*self._shown.places}
         for tensor, view in pairs:
-            if tensor.data_ptr() != view.data_ptr() and tensor.data_ptr() in places:
-                tensor.data = tensor.data.clone()  # it has another tensor's place, which may be overwritten first
+            if has_left(tensor, view) and tensor.data_ptr() in places:
+                tensor.data = tensor.data.clone()  # it has a place in the row, which may be overwritten first
         for number, (tensor, view) in enumerate(pairs):
-            if tensor.data_ptr() != view.data_ptr():
+            if has_left(tensor, view):
                 if tensor.shape != view.shape:
                     raise ValueError(
                         f"{self.names[number]!r} had the shape {list(view.shape)} at the start of the fit, and was "
