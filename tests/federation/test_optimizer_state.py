@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -181,14 +182,12 @@ class Accumulating(torch.optim.Optimizer):
 
 
 def assert_counts_per_client(*settings: Any, wrap: Any = lambda inner: inner) -> None:
-    made = []
-
     def make(parameters: Any, lr: float) -> Any:
-        made.append(inner := Accumulating(parameters, lr, *settings))
-        return wrap(inner)
+        return wrap(Accumulating(parameters, lr, *deepcopy(settings)))
 
     def check(trainer: Any, *_: Any) -> None:
-        assert made[-1].store().get(made[-1].key, 0) == trainer.strategy.joint_index
+        inner = trainer.strategy.bank.training.optimizers[-1]
+        assert inner.store().get(inner.key, 0) == trainer.strategy.joint_index
 
     fit(FedAvgStrategy(num_clients=4), make, callbacks=[pl.callbacks.LambdaCallback(on_before_optimizer_step=check)])
 

@@ -38,7 +38,7 @@ OptimizerState = defaultdict[Any, dict[Any, Any]]
 ADDED = "added to param_groups"
 
 
-def with_inner(optimizers: Iterable[Optimizer], in_collections: bool = True) -> list[Optimizer]:
+def with_inner(optimizers: Iterable[Optimizer], *, in_collections: bool = False) -> list[Optimizer]:
     """These, and the optimizers that they wrap (Lookahead and its kind); each has a state that clients share if unseen.
 
     A wrapper whose ``state`` is that of the one inside is left out. Those in a wrapper's lists and dictionaries come
@@ -51,7 +51,7 @@ def with_inner(optimizers: Iterable[Optimizer], in_collections: bool = True) -> 
         if not isinstance(getattr(type(optimizer), "state", None), property):
             found.append(optimizer)
         for value in vars(optimizer).values():
-            if isinstance(value, Optimizer):
+            if isinstance(value, Optimizer) and not (value in found and optimizer in collected):  # not its wrapper
                 add(value)
         for value in added_attributes(optimizer).values() if in_collections else ():
             collected.extend(x for x in inner_of(value) if isinstance(x, Optimizer) and x not in collected)
@@ -214,8 +214,8 @@ class GroupEntries:
         Raises:
             ValueError: if it keeps something for parameters where clients cannot be told apart.
         """
-        inner = with_inner([optimizer]) or [optimizer]
-        main = (with_inner([optimizer], in_collections=False) or [optimizer])[0]
+        inner = with_inner([optimizer], in_collections=True) or [optimizer]
+        main = (with_inner([optimizer]) or [optimizer])[0]
         places, hidden = watched_places(inner), {each: hidden_state(each) for each in (optimizer, *inner)}
         before, outer = copy_of(places), self._watched
         self._watched = inner, before
@@ -256,7 +256,7 @@ class GroupEntries:
             for (owner, index), place in places.items()
             for key, value in (() if index == ATTRIBUTES else place.items())
             if type(value) not in CONSTANTS and key not in ("params", "param_names")
-            if is_mutable(value) and key not in self._initial_of(owner).get(index, ())
+            if key not in self._initial_of(owner).get(index, ()) and is_mutable(value)
         ]
 
     def _find_writes(self, places: Places) -> None:

@@ -84,8 +84,8 @@ class TrainingStates:
         What an optimizer later adds to its parameter groups (some count their steps there) is a client's too.
         """
         self.before_reset()  # a new fit finds nothing of an earlier one
-        self.given = list(optimizers)
-        self.optimizers, self.scaler, self.keep_gradients = with_inner(optimizers), scaler, keep_gradients
+        self.given, self.optimizers = list(optimizers), with_inner(optimizers, in_collections=True)
+        self.scaler, self.keep_gradients = scaler, keep_gradients
         self.entries = GroupEntries(self.optimizers, are_shared=len(self._clients) > 1)
         pairs = combinations(self.optimizers, 2)
         self._wrappers = [(outer, inner) for outer, inner in pairs if outer.param_groups is inner.param_groups]
@@ -111,7 +111,7 @@ class TrainingStates:
         earlier = {id(optimizer): number for number, optimizer in enumerate(self.optimizers)}
         for optimizer, initial in zip(self.optimizers, self._initial_states):  # one may be used again later
             optimizer.state = fresh_state(initial)
-        self.given, self.optimizers = list(optimizers), with_inner(optimizers)
+        self.given, self.optimizers = list(optimizers), with_inner(optimizers, in_collections=True)
         numbers = [earlier.get(id(optimizer)) for optimizer in self.optimizers]
 
         def carried(old: list[Any], make: Callable[[Optimizer], Any]) -> list[Any]:
