@@ -114,6 +114,6 @@ def explain(pair: Pair, causes: Sequence[str], advice: str, *, through: str = ""
     if causes:
         lines += [f"It depends on the other clients through{through}:", *(f"  - {cause}" for cause in causes)]
     lines.append(advice)
-    if distance(pair) < ROUNDING:
+    if 0 < distance(pair) < ROUNDING:
         lines.append("If a nondeterministic operation explains so small a difference, set tolerance=1e-4.")
     return "\n".join(lines)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -33,7 +34,7 @@ class Record:
         step: the number of the minibatch in the round, from 0.
         quantity: ``"weights"``, or ``"gradients"`` if the strategy exchanges those before the optimizer steps.
         checksums: of that quantity and of the float buffers.
-        sample: evenly spaced entries of both, to measure a difference.
+        sample: evenly spaced entries of both and of each layer, to measure a difference.
         is_trained: the step has produced a gradient, or weights other than before.
         minibatch: checksums of its tensors and arrays.
     """
@@ -104,7 +105,11 @@ class Recorder:
         is_trained |= isinstance(bank.training.given[0], _MockOptimizer)  # such a module learns in its hooks
         self._weights[client] = checksums[0]
         numbers = SAMPLED_NUMBERS if client in self._detailed else FEW_NUMBERS
-        sample = torch.cat([as_real(thinned(vector.detach(), numbers)) for vector in vectors])
+        parts = [thinned(vector, numbers) for vector in vectors]
+        for vector, layers in zip(vectors, (bank.layers, bank.buffer_layers)):  # a small layer may lie between those
+            ends = [*accumulate(layer.size for layer in layers)]
+            parts += [thinned(layer, numbers // FEW_NUMBERS) for layer in vector.tensor_split(ends)]
+        sample = torch.cat([as_real(each.detach()) for each in parts])
         minibatch = [checksum_of(leaf) for leaf in tree_leaves(None if part is None else part.batch)]
         quantity = "weights" if gradients is None else "gradients"
         return Record(client, joint.round, joint.index, quantity, checksums, sample.numpy(), is_trained, minibatch)

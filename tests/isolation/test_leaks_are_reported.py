@@ -81,6 +81,16 @@ def test_a_tolerance_accepts_only_small_differences():
     assert "tolerance" not in report(Global(), check=IsolationCheck(1, tolerance=1e-4))
 
 
+def test_a_tolerance_does_not_hide_a_small_layer():
+    class SmallHead(Global):
+        def training_step(self, batch, batch_idx):
+            return Net.training_step(self, batch, batch_idx) + self.scale * self.shift(batch[0])
+
+    module = SmallHead()
+    module.table, module.scale = torch.nn.Parameter(torch.ones(10_000)), torch.nn.Parameter(torch.ones(()))
+    assert named(report(module, check=IsolationCheck(1, tolerance=1e-4))) == ["the global RUNNING_MEAN"]
+
+
 def test_a_large_constant_does_not_hide_a_difference():
     (module := Global()).register_buffer("mask", torch.full((3,), -1e20))
     assert "tolerance" not in report(module, check=IsolationCheck(1, tolerance=1e-4))
