@@ -38,7 +38,7 @@ def check_vectorized(local_step: LocalStep) -> None:
     if any(isinstance(part, torch.jit.ScriptModule) and [*part.buffers()] for part in local_step.module.modules()):
         raise CannotVectorize("the module has TorchScript code with buffers, whose assignments cannot be seen")
     if local_step.gradient_step is None:
-        check_optimizer(local_step.bank.training.optimizers[0])
+        check_optimizer(local_step.bank.training.given[0])
 
 
 def check_optimizer(optimizer: Optimizer) -> None:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import isolate_rng
+from lightning_fed.federation.clients.optimizer_state import with_inner
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
@@ -85,6 +86,8 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 @isolate_rng(include_cuda=False)
 def stacking_problem(optimizer: Optimizer) -> str | None:
     """Why stepping two clients' stacked parameters differs from stepping each client, as with LAMB; else None."""
+    if with_inner([optimizer], in_collections=True) != with_inner([optimizer]):  # a trial would step the originals
+        return "combines other optimizers"
     templates = [
         [*{x.shape: x.detach().expand(2, *x.shape) for x in group["params"] if x.is_floating_point()}.values()]
         for group in optimizer.param_groups
