@@ -84,6 +84,7 @@ class SaveAfter(pl.Callback):
     [
         (GossipStrategy, timm.optim.Lamb, {"optimizer_state": "keep"}),  # counts in a tensor, in place
         (GossipStrategy, AdEMAMix, {"optimizer_state": "keep"}),
+        (FedAvgStrategy, AdEMAMix, {}),  # the next round counts from 0
         (EControlStrategy, AdEMAMix, {"compressor": Identity(), "rounds_per_epoch": 4}),
     ],
 )

@@ -154,7 +154,12 @@ class StrategyHooks(FederationFacts):
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Hyperparameters only: the clients' states are saved with their rows."""
-        return plain_optimizer(optimizer).state_dict()
+        if not self.federation.has_bank or self.federation.bank.bound is None:
+            return plain_optimizer(optimizer).state_dict()
+        entries = self.federation.bank.training.entries
+        of_client, saved = entries.take(), plain_optimizer(optimizer).state_dict()
+        entries.put(of_client)
+        return saved
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
