@@ -25,7 +25,6 @@ from torch import Tensor
 from lightning_fed.checks import check_numbers, given
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.exchange.robust_mixing import ordered_mean
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 
 
@@ -51,7 +50,13 @@ class Seen:
 
     def honest_mean(self, rows: Tensor) -> Tensor:
         """The mean over the honest clients ``[P]``; a collective call."""
-        return ordered_mean(rows, self.honest, self.exchange)
+        return _mean(rows, self.honest, self.exchange)
+
+
+def _mean(rows: Tensor, clients: np.ndarray, exchange: Exchange) -> Tensor:
+    from lightning_fed.federation.exchange.robust_mixing import ordered_mean  # a plain fit needs none of it
+
+    return ordered_mean(rows, clients, exchange)
 
 
 Corrupted = Callable[[int], Tensor]  # the slot of an attacker on this rank -> what it sends, [P]
@@ -130,7 +135,7 @@ class Attack(ABC):
         attackers, honest = self._sides(cohort)
         if not len(attackers) or not len(honest):
             return
-        mean = ordered_mean(rows_CP, honest, exchange)
+        mean = _mean(rows_CP, honest, exchange)
         for slot in np.flatnonzero(np.isin(exchange.present, attackers)).tolist():
             rows_CP[slot] = mean
 

@@ -17,7 +17,6 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.aggregation.centered_clipping import CenteredClipping
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.compression import Layer
-from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_upload, robust_average, step_from_center
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream
@@ -63,14 +62,16 @@ class RobustMean(Aggregation):
         self._updates: dict[str, Tensor] = {}  # by message length, since an algorithm may send several kinds
 
     def of(self, messages: Tensor, start: Tensor, weights: np.ndarray, federation: Federation) -> Tensor:
+        from lightning_fed.federation.exchange import robust_mixing as mixing  # a plain fit needs none of it
+
         exchange = federation.exchange
         if not isinstance(self.rule, CenteredClipping):
-            return robust_average(self.rule, messages, weights, exchange, (federation.seed, federation.round))
+            return mixing.robust_average(self.rule, messages, weights, exchange, (federation.seed, federation.round))
         members, kind = np.flatnonzero(weights), str(len(start))
-        self.rule.check(len(members), SAMPLE_MORE)
-        count_upload(messages, members, exchange)
+        self.rule.check(len(members), mixing.SAMPLE_MORE)
+        mixing.count_upload(messages, members, exchange)
         center = start + self._updates[kind].to(start) if kind in self._updates else start
-        result = step_from_center(center, self.rule.coefficients, messages, members, exchange)
+        result = mixing.step_from_center(center, self.rule.coefficients, messages, members, exchange)
         self._updates[kind] = result - start
         return result
 
