@@ -5,12 +5,13 @@ Shapes: B = samples, C, H, W = channels, height and width of an image, c, h, w =
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed.checks import check_kinds
@@ -54,12 +55,21 @@ def decode_latents(autoencoder: AutoencoderKL, latents: Tensor) -> Tensor:
     return _run(autoencoder, lambda model, z: model.decode(z).sample, latents / scale + shift)
 
 
+class _InFloat32(TorchFunctionMode):
+    """Casts the float16 arguments of each operation, so a model is neither copied nor changed."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        args, kwargs = tree_map_only(Tensor, lambda x: x.float() if x.dtype == torch.half else x, (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+
 def _run(autoencoder: Any, call: Callable[[Any, Tensor], Tensor], values: Tensor) -> Tensor:
     """Run an autoencoder in its own precision, and again in float32 if it overflows in float16, as SDXL's does."""
     weights = next(autoencoder.parameters())
     found = call(autoencoder, values.to(weights))
     if weights.dtype == torch.float16 and not found.isfinite().all():
-        found = call(copy.deepcopy(autoencoder).float(), values.to(weights.device, torch.float32))
+        with _InFloat32():
+            found = call(autoencoder, values.to(weights.device, torch.float32))
     return found.to(values)
 
 

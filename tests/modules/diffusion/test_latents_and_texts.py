@@ -355,6 +355,7 @@ def test_an_autoencoder_that_overflows_in_float16_runs_in_float32() -> None:
     model = diffusers.AutoencoderKL(block_out_channels=(8,), norm_num_groups=4).half()
     for part in (model.encoder, model.decoder):
         part.conv_in.weight.data.sign_().mul_(60_000)
+    model.__deepcopy__ = lambda _: pytest.fail("the autoencoder was copied")
     encoded = encode_images(model, torch.rand(2, 3, 8, 8))
     decoded = decode_latents(model, encoded)
     assert model.dtype == torch.float16
