@@ -200,3 +200,11 @@ def test_what_is_known_of_a_file_is_forgotten_with_it(tmp_path: Path) -> None:
     trainer = silent_trainer(strategy, max_epochs=2, enable_checkpointing=True, callbacks=[saves])
     trainer.fit(FastClassifier(), *loaders(clients(2)))
     assert len(durable_files._known) == known + 1
+
+
+def test_a_tilde_is_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    trainer = silent_trainer(GossipStrategy(num_clients=4), max_epochs=1)
+    trainer.fit(FastClassifier(), *loaders(clients(4), batch_size=16))
+    trainer.save_checkpoint("~/run/final.ckpt")
+    assert newest_complete_checkpoint("~/run") == tmp_path / "run/final.ckpt"

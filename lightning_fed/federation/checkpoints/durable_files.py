@@ -87,7 +87,7 @@ class UrlPath(PosixPath):
 def path_of(place: str | Path) -> Path:
     """A path that names the same place as a text that may be a URL."""
     text = re.sub("^(file|local):/+", "/", str(place))  # Lightning may have taken a slash away
-    return UrlPath(text) if "://" in text else Path(text)
+    return UrlPath(text) if "://" in text else Path(os.path.expanduser(text))
 
 
 def is_on_s3(path: str | Path) -> bool:
