@@ -11,6 +11,7 @@ from typing import Any
 import lightning.pytorch as pl
 import numpy as np
 import pytest
+import torch
 from documentation import ROOT, example, execute
 from elastic_ranks import DEADLINE, wait_until
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
@@ -214,3 +215,11 @@ def test_the_documented_script_resumes_where_it_was_stopped(in_tmp_path: Path) -
         execute(page, example(page, "resume"), module=Stopping(), data=Data())
     resumed = execute(page, example(page, "resume"), module=FastClassifier(), data=Data())["strategy"]
     assert resumed.round == 4
+
+
+@pytest.mark.parametrize("name", ["best", "{val/loss:.3f}"])
+def test_sigterm_keeps_the_best_model(name: str, tmp_path: Path) -> None:
+    best = ModelCheckpoint(tmp_path / "best", name, monitor="val/loss", auto_insert_metric_name=False)
+    assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, 1), best]) == "SIGTERMException"
+    paths = best.best_model_path, newest_complete_checkpoint(best.dirpath)
+    assert [torch.load(path)["global_step"] for path in paths] == [4, 7] and best.filename == name

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import Trainer, rank_zero_info
+from lightning_fed._lightning import ModelCheckpoint, Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.exchange.process_groups import message_group
 from lightning_fed.federation.federation import Federation
@@ -96,6 +96,8 @@ class Preemption:
             return
         if self._signals.received_sigterm:
             for callback in self.trainer.checkpoint_callbacks:
+                if isinstance(callback, ModelCheckpoint) and self._would_replace_best(callback):
+                    self._patches.set(callback, "filename", f"{callback.filename}-interrupted")
                 self._patches.set(callback, "save_on_exception", True)
         if is_within_joint_step:
             reason = f"in the middle of {place}"
@@ -110,6 +112,13 @@ class Preemption:
             flush=True,
         )
         self._save_nothing()
+
+    def _would_replace_best(self, callback: ModelCheckpoint) -> bool:
+        """Whether a save that the user has not asked for would take the name of a best model, now or later."""
+        if callback.save_on_exception or not (callback.monitor and callback.filename):
+            return False
+        path = callback.format_checkpoint_name(callback._monitor_candidates(self.trainer))
+        return "{" not in callback.filename or path in callback.best_k_models
 
     def _save_nothing(self) -> None:
         for callback in self.trainer.checkpoint_callbacks:
