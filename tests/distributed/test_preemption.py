@@ -43,6 +43,22 @@ class At(pl.Callback):
             os.kill(os.getpid(), getattr(signal, self.happening))
 
 
+class Counter(pl.Callback):
+    batches = validations = 0
+
+    def on_train_batch_end(self, *args: Any) -> None:
+        self.batches += 1
+
+    def on_validation_end(self, *args: Any) -> None:
+        self.validations += 1
+
+    def state_dict(self) -> dict[str, int]:
+        return {"batches": self.batches, "validations": self.validations}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        vars(self).update(state)
+
+
 class Failing(FastClassifier):
     """Fails in the middle of a joint step."""
 
@@ -137,11 +153,12 @@ def test_slurm_requeues_after_the_joint_step_and_finds_its_checkpoint(
         monkeypatch.setenv(f"SLURM_{name}", value)
     monkeypatch.setenv("PATH", f"{calls.parent}:{os.environ['PATH']}")
     slurm = {"plugins": [SLURMEnvironment(auto_requeue=True)]}
-    outcome_of(tmp_path, callbacks=[At("SIGUSR1", 1, 1), At("raise", 2, 0)], **slurm)
+    outcome_of(tmp_path, callbacks=[At("SIGUSR1", 1, 1), At("raise", 2, 0), Counter()], **slurm)
     assert calls.read_text().split() == ["requeue", "7"]
     assert (tmp_path / "hpc_ckpt_1.ckpt").exists()
-    requeued = {"plugins": [SLURMEnvironment(auto_requeue=True)]}
+    requeued = {"plugins": [SLURMEnvironment(auto_requeue=True)], "callbacks": [counter := Counter()]}
     np.testing.assert_array_equal(fit(tmp_path, **requeued), whole)  # Lightning looks for it by itself
+    assert counter.batches == 4 * EPOCHS
 
 
 def test_an_exception_between_steps_saves_the_federation(tmp_path: Path, whole: np.ndarray) -> None:

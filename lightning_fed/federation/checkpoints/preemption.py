@@ -71,7 +71,7 @@ class Preemption:
             self.trainer.should_stop, self._asked["stop"] = True, False
         if asked["requeue"]:
             self._asked["requeue"] = False
-            self._requeue(signal.SIGUSR1, None)
+            self._requeue_after_hooks()
         if asked["end"] and not self._signals.received_sigterm:
             self._asked["end"] = True
             rank_zero_info(
@@ -79,6 +79,17 @@ class Preemption:
                 f"{self.federation.joint_index}."
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
+
+    def _requeue_after_hooks(self) -> None:
+        """Save when all callbacks have seen this batch: a resumed fit does not show it to them again."""
+
+        def requeue(complete_batch: Callable[[], None]) -> None:
+            once.close()
+            self._requeue(signal.SIGUSR1, None)
+            complete_batch()
+
+        once = self._patches.enter_context(Patches())
+        once.wrap(self.trainer.fit_loop.epoch_loop.batch_progress, "increment_completed", requeue)
 
     def after_exception(self, exception: BaseException, is_within_joint_step: bool) -> None:
         """Keep callbacks from saving what could not be resumed: half a joint step, or ranks at different places.
