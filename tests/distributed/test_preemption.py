@@ -15,7 +15,7 @@ import torch
 from documentation import ROOT, example, execute
 from elastic_ranks import DEADLINE, wait_until
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from marks import ignore_checkpoint_notices
 from ranks import run_ranks
@@ -240,3 +240,12 @@ def test_sigterm_keeps_the_best_model(name: str, tmp_path: Path) -> None:
     assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, 1), best]) == "SIGTERMException"
     paths = best.best_model_path, newest_complete_checkpoint(best.dirpath)
     assert [torch.load(path)["global_step"] for path in paths] == [4, 7] and best.filename == name
+
+
+def test_sigterm_leaves_a_due_validation_to_the_resumed_fit(tmp_path: Path) -> None:
+    expected, average, counter = WeightAveraging(), WeightAveraging(), Counter()
+    fit(tmp_path / "whole", callbacks=[expected])
+    assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, 2), WeightAveraging(), Counter()]) == "SIGTERMException"
+    fit(tmp_path, resume=newest_complete_checkpoint(tmp_path), callbacks=[average, counter])
+    assert counter.validations == EPOCHS
+    torch.testing.assert_close(*(each._average_model.state_dict() for each in (average, expected)), rtol=0, atol=0)

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import ModelCheckpoint, Trainer, rank_zero_info
+from lightning_fed._lightning import ModelCheckpoint, SIGTERMException, Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.exchange.process_groups import message_group
 from lightning_fed.federation.federation import Federation
@@ -79,6 +79,16 @@ class Preemption:
                 f"{self.federation.joint_index}."
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
+            if not self.federation.ranks.are_sites:  # which finish their validation
+                self._patches.set(self.trainer.fit_loop.epoch_loop.val_loop, "run", self._end_before_validation)
+
+    def _end_before_validation(self) -> None:
+        """Lightning would leave after one minibatch, with averaged weights swapped in, and skip the rest on resume."""
+        batches = self.trainer.fit_loop.epoch_loop.batch_progress
+        for progress in batches.total, batches.current:
+            progress.completed -= 1  # as in `on_train_batch_end`, from where a resumed fit validates
+        self.trainer.training = True
+        raise SIGTERMException
 
     def _requeue_after_hooks(self) -> None:
         """Save when all callbacks have seen this batch: a resumed fit does not show it to them again."""
