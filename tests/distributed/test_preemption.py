@@ -242,10 +242,11 @@ def test_sigterm_keeps_the_best_model(name: str, tmp_path: Path) -> None:
     assert [torch.load(path)["global_step"] for path in paths] == [4, 7] and best.filename == name
 
 
-def test_sigterm_leaves_a_due_validation_to_the_resumed_fit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("index", [1, 2], ids=["within a round", "before a validation"])
+def test_sigterm_loses_no_validation_and_no_update_of_an_average(index: int, tmp_path: Path) -> None:
     expected, average, counter = WeightAveraging(), WeightAveraging(), Counter()
     fit(tmp_path / "whole", callbacks=[expected])
-    assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, 2), WeightAveraging(), Counter()]) == "SIGTERMException"
+    assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, index), WeightAveraging(), Counter()]) == "SIGTERMException"
     fit(tmp_path, resume=newest_complete_checkpoint(tmp_path), callbacks=[average, counter])
     assert counter.validations == EPOCHS
     torch.testing.assert_close(*(each._average_model.state_dict() for each in (average, expected)), rtol=0, atol=0)

@@ -46,6 +46,8 @@ class Preemption:
         self._asked = federation.status.requests = {"end": False, "requeue": False}
         self._signals = trainer._signal_connector
         self._requeue: Callable[[int, Any], None] = self._signals._slurm_sigusr_handler_fn
+        # The fit's patches add to the states of callbacks, and have ended when an exception is handled.
+        self._adapted = [(each, each.state_dict) for each in vars(trainer)["callbacks"] if "state_dict" in vars(each)]
         # Lightning registers what it finds under these names at the end of the set-up.
         patches.set(self._signals, "_sigterm_notifier_fn", self._note_end)
         patches.set(self._signals, "_slurm_sigusr_handler_fn", self._note_requeue)
@@ -115,6 +117,8 @@ class Preemption:
         if not federation.shards:  # nor is there anything that a run could go on from
             self._save_nothing()
             return
+        for owner, state_dict in self._adapted:
+            self._patches.set(owner, "state_dict", state_dict)
         if self._signals.received_sigterm:
             for callback in self.trainer.checkpoint_callbacks:
                 if isinstance(callback, ModelCheckpoint) and self._would_replace_best(callback):
