@@ -250,3 +250,9 @@ def test_sigterm_loses_no_validation_and_no_update_of_an_average(index: int, tmp
     fit(tmp_path, resume=newest_complete_checkpoint(tmp_path), callbacks=[average, counter])
     assert counter.validations == EPOCHS
     torch.testing.assert_close(*(each._average_model.state_dict() for each in (average, expected)), rtol=0, atol=0)
+
+
+def test_sigterm_at_max_steps_finishes_the_validation(tmp_path: Path) -> None:
+    counter = Counter()
+    assert outcome_of(tmp_path, callbacks=[At("SIGTERM", 0, 2), counter], max_steps=4) == "SIGTERMException"
+    assert counter.validations == 1

@@ -19,7 +19,8 @@ from typing import Any
 import torch.distributed as dist
 
 from lightning_fed._lightning import ModelCheckpoint, SIGTERMException, Trainer, rank_zero_info
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.checkpoints.stopped_fits import is_stopping
 from lightning_fed.federation.exchange.process_groups import message_group
 from lightning_fed.federation.federation import Federation
 
@@ -82,10 +83,13 @@ class Preemption:
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
             if not self.federation.ranks.are_sites:  # which finish their validation
-                self._patches.set(self.trainer.fit_loop.epoch_loop.val_loop, "run", self._end_before_validation)
+                self._patches.wrap(self.trainer.fit_loop.epoch_loop.val_loop, "run", self._end_before_validation)
 
-    def _end_before_validation(self) -> None:
+    def _end_before_validation(self, validate: Callable[[], Any]) -> Any:
         """Lightning would leave after one minibatch, with averaged weights swapped in, and skip the rest on resume."""
+        if is_stopping(self.trainer):  # a resumed fit would have nothing to do
+            with Patch(self._signals, "received_sigterm", False):
+                return validate()
         batches = self.trainer.fit_loop.epoch_loop.batch_progress
         for progress in batches.total, batches.current:
             progress.completed -= 1  # as in `on_train_batch_end`, from where a resumed fit validates
