@@ -82,8 +82,7 @@ class Preemption:
                 f"{self.federation.joint_index}."
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
-            if not self.federation.ranks.are_sites:  # which finish their validation
-                self._patches.wrap(self.trainer.fit_loop.epoch_loop.val_loop, "run", self._end_before_validation)
+            self._patches.wrap(self.trainer.fit_loop.epoch_loop.val_loop, "run", self._end_before_validation)
 
     def _end_before_validation(self, validate: Callable[[], Any]) -> Any:
         """Lightning would leave after one minibatch, with averaged weights swapped in, and skip the rest on resume."""
