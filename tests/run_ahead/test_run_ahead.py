@@ -39,6 +39,9 @@ class Program(pl.LightningModule):
         loss = nn.functional.cross_entropy(logits, batch[1]) * self.scale.item() / (1 + self.global_step + batch_idx)
         self.accuracy(logits, batch[1])
         self.log_dict({"loss": loss, "accuracy": self.accuracy}, on_epoch=True, prog_bar=True)
+        loop = self.trainer.fit_loop.epoch_loop
+        of_epoch = loop.automatic_optimization.optim_progress.optimizer.step.current.completed
+        self.log_dict({"logger step": float(loop._batches_that_stepped), "step of epoch": float(of_epoch)})
         self.log("ends", float(self.trainer.is_last_batch), on_epoch=True, reduce_fx=torch.sum)
         if self.body and (self.current_epoch, batch_idx, self.trainer.strategy.client_id) == (1, 1, "2"):
             self.body(self, loss)

@@ -110,8 +110,10 @@ class RunningAhead(JointStep):
         """Yields a function that gives ``global_step`` and the other counters their values in a step of the round."""
         local, federation, loop = self.local, self.federation, self._trainer.fit_loop.epoch_loop
         batches, first, batch_idx = loop.batch_progress, federation.position.joint_batch, local.batch_idx
-        trackers = batches.total, batches.current, loop.automatic_optimization.optim_progress.optimizer.step.total
+        updates = loop.automatic_optimization.optim_progress.optimizer.step
+        trackers = batches.total, batches.current, updates.total, updates.current
         counters = [(vars(each), name, count) for each in trackers for name, count in vars(each).items()]
+        counters.append((vars(loop), "_batches_that_stepped", loop._batches_that_stepped))
         ends_epoch = federation.round + 1 == federation.epoch_start + federation.sampler.rounds_per_epoch
 
         def go_to(joint: JointBatch) -> None:
