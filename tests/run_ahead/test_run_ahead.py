@@ -146,6 +146,20 @@ def test_a_late_effect_restarts_its_round_in_the_usual_order(effect, capsys):
     assert capsys.readouterr().out.count("once") == 2 * (effect == "prints")
 
 
+def test_a_scheduler_that_the_module_keeps_and_steps():
+    class Schedules(Program):
+        def configure_optimizers(self):
+            self.scheduler = torch.optim.lr_scheduler.StepLR(self.optimizer(self.parameters()), 6)
+            return self.scheduler.optimizer
+
+        def training_step(self, batch, batch_idx):
+            if self.global_step:
+                self.scheduler.step()
+            return super().training_step(batch, batch_idx)
+
+    assert rounds_ahead(module=Schedules, max_epochs=2) == 0
+
+
 def test_a_logger_that_the_module_keeps_gets_its_rows_in_order():
     class Logs(Program):
         def on_train_start(self):

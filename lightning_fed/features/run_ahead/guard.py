@@ -51,9 +51,8 @@ class Guard:
         has_logger = any(id(x) in outside.seen for y in trainer.loggers for x in (y, vars(y).get("_experiment") or y))
         self.has_failed = bool(outside.iterators) or has_hooks or has_logger or not self._has_plain_values()
 
-        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        self._watches = [*outside.watches]
-        self._watches += [watch_of_names("", vars(each)) for each in (*schedulers, *local.federation.rules)]
+        self._watches = [*outside.watches, *(watch_of_names("", each) for each, _ in local.schedulers.attributes())]
+        self._watches += [watch_of_names("", vars(each)) for each in local.federation.rules]
         stores = [vars(trainer), *(group for each in trainer.optimizers for group in each.param_groups)]
         self._of_steps = [(watch := watch_of_names("", store), watch.read()) for store in stores]
         self._flags = local.flags.read()
