@@ -296,3 +296,13 @@ def test_an_occasional_read_of_global_step_is_not_taken_for_counting(recwarn):
         FastClassifier(), loaders(clients(2))[0]
     )
     assert not [each for each in recwarn if "was idle" in str(each.message)]
+
+
+@pytest.mark.parametrize("kind", [Slope, Manual])
+def test_base_rates_that_a_hook_scales_in_place(kind):
+    class Halves(kind):
+        def on_train_batch_end(self, *_):
+            self.lr_schedulers().base_lrs[0] *= 0.5
+
+    trainer = fit(fed.FedAvgStrategy(), Halves(), max_epochs=1)
+    assert trainer.lr_scheduler_configs[0].scheduler.base_lrs == [0.1 * 0.5**5]

@@ -40,7 +40,7 @@ class SchedulerSteps:
         self._module, self._bank, self._is_paused = module, bank, is_paused
         self._has_begun = False  # a resumed fit may begin within a round
         self._schedulers: list[Any] = []
-        self._states: list[dict[str, Any]] = []
+        self._load_settled = self.snapshot()
         self._client: int | None = None
         self._settled: list[partial[Any]] = []
         self._asked: list[partial[Any]] = []
@@ -70,7 +70,7 @@ class SchedulerSteps:
 
     def settle(self) -> None:
         """What clients have done so far in the joint step is everybody's, and they go on from there."""
-        self._states = [dict(vars(scheduler)) for scheduler in self._schedulers]
+        self._load_settled = self.snapshot()
         self._settled, self._asked, self._client = self._settled + self._asked, [], None
 
     def attributes(self) -> list[tuple[dict[str, Any], list[str]]]:
@@ -84,9 +84,12 @@ class SchedulerSteps:
     def snapshot(self) -> Callable[[], None]:
         """A function that restores the schedulers' attributes."""
         states = [{key: value for key, value in vars(each).items() if key != "step"} for each in self._schedulers]
-        return partial(self._load, states)
+        lists = [(rates, [*rates]) for state in states if type(rates := state.get("base_lrs")) is list]
+        return partial(self._load, states, lists)
 
-    def _load(self, states: list[dict[str, Any]]) -> None:
+    def _load(self, states: list[dict[str, Any]], lists: list[tuple[list[Any], list[Any]]]) -> None:
+        for rates, earlier in lists:
+            rates[: len(earlier)] = earlier  # a parameter group that a client has added stays
         for scheduler, state in zip(self._schedulers, states):
             vars(scheduler).update(state)
 
@@ -112,7 +115,7 @@ class SchedulerSteps:
     def _turn(self, client: int, context: AbstractContextManager[Any]) -> Iterator[None]:
         if client != self._client:
             self._client, self._asked = client, []
-            self._load(self._states)
+            self._load_settled()
         with Patches() as patches, context:
             for scheduler in self._schedulers:
                 patches.set(scheduler, "step", partial(self._step, scheduler))
