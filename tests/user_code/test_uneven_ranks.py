@@ -340,3 +340,25 @@ def test_a_rate_that_only_one_client_sets(limit, warns, recwarn):
     data = ClientLoaders([DataLoader(torch.full((2,), value)) for value in (2.0, 1.0)])
     silent_trainer(FedAvgStrategy(), max_epochs=1).fit(Cutting("epoch"), data)
     assert any("sets different learning rates" in str(each.message) for each in recwarn) == warns
+
+
+def warnings_of_idle_rank():
+    class Scheduled(Scored):
+        validation_step = LightningModule.validation_step
+
+        def on_after_backward(self):
+            """With a hook, Lightning steps the optimizer."""
+
+        def configure_optimizers(self):
+            return [optimizer := super().configure_optimizers()], [torch.optim.lr_scheduler.StepLR(optimizer, 1)]
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2, cohort_size=1), devices=2, max_epochs=4)
+        trainer.fit(Scheduled(), DataLoader(torch.tensor([[1.0, 1.0], [-1.0, 1.0]] * 2), 2))
+    return [str(each.message)[:40] for each in caught if " before " in str(each.message)]
+
+
+@pytest.mark.integration
+def test_an_idle_rank_does_not_warn_of_missing_steps_and_updates():
+    assert run_ranks(2, warnings_of_idle_rank) == [[], []]

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.client_rates import rates_of
@@ -51,6 +52,13 @@ class IdleRanks:
         self._monitors_steps: bool | None = None  # unknown before the first step
         self._repeat: Callable[[], bool] | None = None
         self._outputs: dict[str, Any] | None = None
+
+    def install(self, patches: Patches) -> None:
+        module, loop = self._local.module, self._local.module.trainer.fit_loop.epoch_loop
+        self._of_phase = patches.enter_context(Patches())
+        patches.wrap(module, "on_train_batch_start", self.begin_step)
+        for optimization in (loop.automatic_optimization, loop.manual_optimization):
+            patches.wrap(optimization, "run", self.with_outputs)
 
     def with_outputs(self, run: Callable[..., dict[str, Any]], *args: Any) -> dict[str, Any]:
         """Run a Trainer step. A rank that is idle in the fit's first one borrows the scalar outputs of another."""
@@ -153,6 +161,9 @@ class IdleRanks:
         work = [{(sampler.sizes[client], int(now[client])) for client in exchange.share_of(cohort, h)} for h in hosts]
         self._stops = [first + max((sampler.work.batches_per_phase(*each) for each in own), default=0) for own in work]
         self._phase, self._end = (joint.round, joint.phase), first + sampler.joint_steps_for(now)
+        self._of_phase.close()
+        if not work[exchange.host]:  # other ranks update the metrics
+            self._of_phase.ignore_warning("The ``compute`` method of metric")
 
 
 def acts_on_global_step(trainer: Any) -> bool:

@@ -25,7 +25,6 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
-from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
@@ -76,9 +75,7 @@ class JointStep:
             self._last_batches.install(patches)
         loop = self._trainer.fit_loop.epoch_loop
         if self._idle_ranks is not None:
-            patches.wrap(self.module, START, self._idle_ranks.begin_step)
-            for optimization in (loop.automatic_optimization, loop.manual_optimization):
-                patches.wrap(optimization, "run", self._idle_ranks.with_outputs)
+            self._idle_ranks.install(patches)
         patches.wrap(loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:

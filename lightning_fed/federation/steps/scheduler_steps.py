@@ -63,6 +63,8 @@ class SchedulerSteps:
         """Count the clients of all ranks that take this step, if they advance the schedule."""
         if joint.index == 0 or not self._has_begun:
             self._begin_round()
+        for optimizer in () if joint.parts else self._bank.training.optimizers:
+            vars(optimizer)["_opt_called"] = True  # by other ranks; else a scheduler would warn of the order
         if federation.policy.schedule_by == "client_steps":
             sampler = federation.sampler  # which may pad a round with steps that nobody takes
             self._active = self._active or [*active_clients(sampler, joint.round).sum(axis=1).tolist(), 0]
