@@ -2,6 +2,7 @@
 
 import warnings
 
+import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
@@ -219,10 +220,10 @@ def test_an_epoch_hook_that_sets_a_number_from_its_ranks_outputs(uses_outputs):
     assert run_ranks(2, warns_of_hook, uses_outputs)[0] == uses_outputs
 
 
-def weight_with_tensor_rate(devices):
+def weight_with_rate(devices, kind):
     class Decaying(FollowsStepValue):
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), lr=torch.tensor(0.05))
+            return torch.optim.SGD(self.parameters(), lr=kind(0.05))
 
         def on_train_batch_start(self, *_):
             self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.8
@@ -233,8 +234,9 @@ def weight_with_tensor_rate(devices):
 
 
 @pytest.mark.integration
-def test_an_idle_rank_follows_a_rate_that_is_a_tensor():
-    assert run_ranks(2, weight_with_tensor_rate, 2) == pytest.approx([weight_with_tensor_rate(1)] * 2)
+@pytest.mark.parametrize("kind", [torch.tensor, np.float32])
+def test_an_idle_rank_follows_a_rate_that_is_no_float(kind):
+    assert run_ranks(2, weight_with_rate, 2, kind) == pytest.approx([weight_with_rate(1, kind)] * 2)
 
 
 def warnings_of_validation_hooks(clients):

@@ -185,14 +185,16 @@ def numbers_in(places: Sequence[Entries]) -> list[dict[str, Any]]:
 
 
 def is_scalar(value: Any) -> bool:
-    return torch.is_tensor(value) and not value.dim()
+    return isinstance(value, (torch.Tensor, np.number)) and not value.ndim
 
 
 def in_form_of(old: Any, new: Any) -> Any:
     """A received value; a tensor stays the same object, which a compiled step may have captured."""
-    if is_scalar(old):
+    if torch.is_tensor(old) and not old.dim():
         old.data.fill_(new)
-    return old if is_scalar(old) else tuple(new) if type(old) is tuple else new
+        return old
+    kind: Any = type(old)
+    return kind(new) if kind in (tuple, np.float32) else new
 
 
 def is_numeric(value: Any) -> bool:
