@@ -364,3 +364,23 @@ def warnings_of_idle_rank():
 @pytest.mark.integration
 def test_an_idle_rank_does_not_warn_of_missing_steps_and_updates():
     assert run_ranks(2, warnings_of_idle_rank) == [[], []]
+
+
+def weight_after_cycle(devices):
+    class Cycles(FollowsStepValue):
+        def configure_optimizers(self):
+            self.cycle = torch.optim.lr_scheduler.OneCycleLR(torch.optim.SGD(self.parameters()), 0.1, total_steps=4)
+            return self.cycle.optimizer
+
+        def on_train_batch_end(self, *_):
+            if self.global_step < 4:
+                self.cycle.step()
+
+    data = ClientLoaders([DataLoader(torch.ones(size)) for size in (2, 6)])
+    silent_trainer(FedAvgStrategy(), devices=devices, max_epochs=2).fit(module := Cycles(None), data)
+    return module.weight.item()
+
+
+@pytest.mark.integration
+def test_a_cycle_that_ends_while_a_rank_is_idle():
+    assert run_ranks(2, weight_after_cycle, 2) == pytest.approx([weight_after_cycle(1)] * 2)

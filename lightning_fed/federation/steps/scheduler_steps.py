@@ -173,7 +173,8 @@ class SchedulerSteps:
         """
         if self._client is None and not self._settled:
             for step in self._last[ends_window and not self._has_updated]:
-                self._take(step)
+                if not is_finished(step.args[0], beyond=1):  # a further step would raise an error
+                    self._take(step)
         elif is_typical:
             self._last[ends_window or has_updated] = self._settled + self._asked
         self._has_updated = not ends_window and (has_updated or self._has_updated)
@@ -186,9 +187,9 @@ def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
         yield from (each for each in (value, *islice(inner_of(value), SHORT)) if isinstance(each, LRScheduler))
 
 
-def is_finished(scheduler: Any) -> bool:
+def is_finished(scheduler: Any, beyond: int = 0) -> bool:
     """Whether a scheduler must not advance; the clients' short last minibatches add steps to ``len(loader)``."""
-    return isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps - 1
+    return isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps - 1 + beyond
 
 
 def update_unfinished(trainer: Trainer, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
