@@ -306,3 +306,12 @@ def test_base_rates_that_a_hook_scales_in_place(kind):
 
     trainer = fit(fed.FedAvgStrategy(), Halves(), max_epochs=1)
     assert trainer.lr_scheduler_configs[0].scheduler.base_lrs == [0.1 * 0.5**5]
+
+
+def test_a_batch_hook_saves_the_schedulers_state(tmp_path):
+    class Saves(Slope):
+        def on_train_batch_end(self, *_):
+            torch.save(self.lr_schedulers().state_dict(), tmp_path / "state.pt")
+
+    trainer = fit(fed.FedAvgStrategy(), Saves(), max_epochs=1)
+    assert torch.load(tmp_path / "state.pt") == trainer.lr_scheduler_configs[0].scheduler.state_dict()

@@ -15,13 +15,15 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patch, Patches, without_patches
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import SHORT, inner_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
 from lightning_fed.module_state.objects import walk
+
+PATCHED = "step", "state_dict"  # of a scheduler, in a client's turn
 
 
 class SchedulerSteps:
@@ -85,7 +87,7 @@ class SchedulerSteps:
 
     def snapshot(self) -> Callable[[], None]:
         """A function that restores the schedulers' attributes."""
-        states = [{key: value for key, value in vars(each).items() if key != "step"} for each in self._schedulers]
+        states = [{key: value for key, value in vars(each).items() if key not in PATCHED} for each in self._schedulers]
         lists = [(rates, [*rates]) for state in states if type(rates := state.get("base_lrs")) is list]
         return partial(self._load, states, lists)
 
@@ -121,6 +123,7 @@ class SchedulerSteps:
         with Patches() as patches, context:
             for scheduler in self._schedulers:
                 patches.set(scheduler, "step", partial(self._step, scheduler))
+                patches.wrap(scheduler, "state_dict", partial(unpatched_state, scheduler))
             yield
 
     def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
@@ -179,6 +182,11 @@ class SchedulerSteps:
             self._last[ends_window or has_updated] = self._settled + self._asked
         self._has_updated = not ends_window and (has_updated or self._has_updated)
         self._settled, self._asked, self._client, self._metrics = [], [], None, {}
+
+
+def unpatched_state(scheduler: Any, state_dict: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """A scheduler's state has all its attributes, which in a turn include the replaced methods."""
+    return without_patches(scheduler, state_dict(*args, **kwargs))
 
 
 def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
