@@ -16,6 +16,7 @@ from tests.generated.idioms import IDIOMS
 from tests.generated.methods import MANUAL, METHODS
 from tests.generated.parameter_groups import PARAMETER_GROUPS
 from tests.generated.practices import PRACTICES
+from tests.generated.problem import COUNTING
 from tests.generated.recipes import RECIPES
 from tests.generated.rewrites import REWRITES
 
@@ -107,6 +108,8 @@ def draw(seed, number):
     # In plain Lightning too, these give NaN in bfloat16 or leave tensors in float32.
     needs_float32 = p.get("layer") == "orthogonal" or p.get("pruning") == "lottery" or "replaces_loss" in p
     p.maybe("precision", 0.2 * ("precision" in p and not needs_float32), "bf16-true")
+    p.maybe("optimizer", 0.6 * (p.get("optimizer") == "counting"), *COUNTING)
+    p.maybe("optimizer", 0.5 * (p.get("optimizer") == "lookahead"), "listed_lookahead")
     return dict(p)
 
 

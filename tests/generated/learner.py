@@ -72,7 +72,8 @@ class Learner:
         """Step one optimizer, with the scheduled hyperparameters."""
         optimizer = self.optimizers[number]
         group = optimizer.param_groups[0]
-        group.update(hyperparameters, params=group["params"], lr=hyperparameters["lr"] * self.lr_scale)
+        own = {key: group[key] for key in ("params", "steps_taken") if key in group}
+        group.update(hyperparameters, **own, lr=hyperparameters["lr"] * self.lr_scale)
         weights = [weight for weight in group["params"] if weight.grad is not None]
         for weight in weights:
             if "mu" in self.p and weight in self.start:

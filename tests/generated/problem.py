@@ -145,19 +145,24 @@ def network(p):
 
 
 class CountingSGD(torch.optim.SGD):
-    """SGD with its own warm-up, whose counter is an attribute."""
+    """SGD with its own warm-up, whose counter is outside of its ``state``."""
 
-    def __init__(self, parameters, lr):
+    def __init__(self, parameters, lr, place="attribute"):
         super().__init__(parameters, lr=lr)
-        self.steps_taken = 0
+        self.place = place
+        self.counters()["steps_taken"] = torch.zeros(()) if place == "tensor" else 0
+
+    def counters(self):
+        return {"attribute": vars(self), "defaults": self.defaults}.get(self.place, self.param_groups[0])
 
     def step(self, closure=None):
         loss = None if closure is None else closure()
-        self.steps_taken += 1
+        self.counters()["steps_taken"] += 1
+        warm_up = min(1, int(self.counters()["steps_taken"]) / 4)
         with torch.no_grad():
             for group in self.param_groups:
                 for weight in (weight for weight in group["params"] if weight.grad is not None):
-                    weight.add_(weight.grad, alpha=-group["lr"] * min(1, self.steps_taken / 4))
+                    weight.add_(weight.grad, alpha=-group["lr"] * warm_up)
         return loss
 
 
@@ -186,6 +191,12 @@ class Lookahead(torch.optim.Optimizer):
         self.param_groups = self.inner.param_groups
 
 
+class ListedLookahead(Lookahead):
+    """Keeps the inner optimizer in a list, as wrappers that combine several do."""
+
+    inner = property(lambda self: self.optimizers[0], lambda self, inner: setattr(self, "optimizers", [inner]))
+
+
 class Langevin(torch.optim.SGD):
     def step(self, closure=None):
         loss = super().step(closure)
@@ -194,6 +205,7 @@ class Langevin(torch.optim.SGD):
         return loss
 
 
+COUNTING = {f"counting_{x}": partial(CountingSGD, lr=0.1, place=x) for x in ("group", "tensor", "defaults")}
 OPTIMIZERS = {
     None: partial(torch.optim.SGD, lr=0.1),
     "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=5e-4),
@@ -204,6 +216,8 @@ OPTIMIZERS = {
     "adagrad": partial(torch.optim.Adagrad, lr=0.05, initial_accumulator_value=0.1, lr_decay=0.1),
     "nesterov": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
     "lookahead": Lookahead,
+    "listed_lookahead": ListedLookahead,
+    **COUNTING,
     "adamax": partial(torch.optim.Adamax, lr=0.01),
     "asgd": partial(torch.optim.ASGD, lr=0.1),
     "fused": partial(torch.optim.AdamW, lr=0.01, fused=True),
@@ -213,7 +227,7 @@ OPTIMIZERS = {
     "adadelta": partial(torch.optim.Adadelta, lr=1.0, eps=1e-4),
     "adafactor": partial(torch.optim.Adafactor, lr=0.02),
 }
-NO_MOMENTUM = ("counting", "adagrad", "asgd", "adadelta", "adafactor")
+NO_MOMENTUM = ("counting", *COUNTING, "adagrad", "asgd", "adadelta", "adafactor")
 
 
 def optimized_parameters(p, net):

@@ -490,6 +490,7 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
     ),
+    "optimizers in a wrapper's list": ("vectorized", {"strategy": "fedavg", "optimizer": "listed_lookahead"}),
     "a wrapped optimizer of a large model": ("ahead", {"strategy": "fedavg", "optimizer": "lookahead"}),
     **{
         f"only the first cohort is full, {options}": (
