@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lightning_fed._lightning import LightningModule, SIGTERMException, Trainer, TrainerFn
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 
@@ -44,7 +44,6 @@ class SiteStop(Extension):
             patches.set(self._signals, "_sigterm_notifier_fn", _note)  # Lightning's would broadcast from one site alone
             return
         patches.wrap(trainer.fit_loop, "run", self._run)
-        patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "_evaluation_step", self._finish_validation)
 
     def start_round(self) -> None:
         if _pending.is_set():
@@ -56,11 +55,6 @@ class SiteStop(Extension):
     def _register(self, register: Callable[[], None]) -> None:
         _replace_handler(_note, signal.SIG_DFL)  # Lightning restores the handler that it finds
         register()
-
-    def _finish_validation(self, step: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Lightning would leave after any minibatch but the last, and sites have different numbers of them."""
-        with Patch(self._signals, "received_sigterm", False):
-            step(*args, **kwargs)
 
     def _run(self, run: Callable[[], None]) -> None:
         try:
