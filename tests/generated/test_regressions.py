@@ -491,6 +491,10 @@ PROGRAMS = {
         {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
     ),
     "optimizers in a wrapper's list": ("vectorized", {"strategy": "fedavg", "optimizer": "listed_lookahead"}),
+    "a callback's teacher beside fine-tuning": (
+        "alone",
+        {"strategy": "fedavg", "teacher": True, "finetuning": True, "updates_teacher": True},
+    ),
     "a wrapped optimizer of a large model": ("ahead", {"strategy": "fedavg", "optimizer": "lookahead"}),
     **{
         f"only the first cohort is full, {options}": (

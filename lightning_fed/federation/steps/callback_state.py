@@ -96,7 +96,8 @@ class CallbackState:
 
 def teacher_weights(bank: Any) -> list[torch.Tensor]:
     """The frozen parameters of which clients can have their own copies."""
-    frozen = copied_frozen(bank.module, bank.parameters, bank.rows.width)
+    trained = [each for each in bank.parameters if each.requires_grad]  # rows also hold what may be unfrozen later
+    frozen = copied_frozen(bank.module, trained, bank.rows.width)
     return [each for each in bank.module.parameters() if each in frozen and not each.requires_grad]
 
 
