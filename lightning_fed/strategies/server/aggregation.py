@@ -196,7 +196,8 @@ class PrivateMean(Aggregation):
         self._uploads = {self._federation.round: state.get("uploads", 0)}
         earlier, round = self._earlier, self._federation.round
         rounds = state.get("earlier_rounds", 0) + round
-        if self._federation.bank.module.trainer.state.fn == "fit" or rounds > earlier.rounds:  # else nothing is undone
+        trainer: Any = self._federation.bank.module.trainer
+        if trainer.state.fn == "fit" or rounds > earlier.rounds:  # else nothing is undone
             saved = {(z, S, N): count for z, S, N, count in state.get("history", ())}
             earlier.rounds, earlier.history = rounds, saved or {self._kind(): rounds}
         earlier.rounds -= round
