@@ -315,3 +315,12 @@ def test_a_batch_hook_saves_the_schedulers_state(tmp_path):
 
     trainer = fit(fed.FedAvgStrategy(), Saves(), max_epochs=1)
     assert torch.load(tmp_path / "state.pt") == trainer.lr_scheduler_configs[0].scheduler.state_dict()
+
+
+def test_numpy_rates_that_differ_between_clients_get_a_warning():
+    class ByData(Slope):
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            self.trainer.optimizers[0].param_groups[0]["lr"] = np.exp(batch[0].item())
+
+    with pytest.warns(UserWarning, match="sets different learning rates"):
+        fit(fed.FedAvgStrategy(), ByData(None), max_epochs=1)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
 from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
@@ -66,4 +67,4 @@ def scale_rates(federation: Federation, optimizers: list[Optimizer], patches: Pa
 def rates_of(bank: ClientBank) -> Rates:
     """Each parameter group whose learning rate is a number, with that rate."""
     groups = (group for optimizer in bank.training.optimizers for group in optimizer.param_groups)
-    return [(group, group["lr"]) for group in groups if type(group.get("lr")) in (int, float)]
+    return [(group, float(group["lr"])) for group in groups if isinstance(group.get("lr"), (int, float, np.floating))]
