@@ -324,3 +324,24 @@ def test_numpy_rates_that_differ_between_clients_get_a_warning():
 
     with pytest.warns(UserWarning, match="sets different learning rates"):
         fit(fed.FedAvgStrategy(), ByData(None), max_epochs=1)
+
+
+class CreatesScheduler(Manual):
+    def __init__(self, make):
+        super().__init__(None)
+        self.make, self.scheduler = make, None
+
+    def lr_schedulers(self):
+        self.scheduler = self.scheduler or self.make(self.trainer.optimizers[0])
+        return self.scheduler
+
+
+def test_a_manual_step_may_create_the_scheduler():
+    decay = partial(lr_scheduler.ExponentialLR, gamma=0.5)
+    late, early = (weight(fit(fed.FedAvgStrategy(), kind(decay))) for kind in (CreatesScheduler, Manual))
+    assert late == pytest.approx(early)
+
+
+def test_such_schedulers_warn_if_they_count_the_steps_of_unequal_clients():
+    with pytest.warns(UserWarning, match="sets different learning rates"):
+        fit(fed.FedAvgStrategy(), CreatesScheduler(warm_up))

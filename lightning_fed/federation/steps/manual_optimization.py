@@ -26,6 +26,7 @@ class ManualSteps:
         for optimizer in self.module.trainer.optimizers:
             step = optimizer.step
             patches.set(optimizer, "step", update_wrapper(partial(self._intercept, optimizer, step), step))
+            vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # a scheduler that the step creates cannot wrap it
         return patches
 
     def share_zero_grad(self, patches: Patches) -> None:
@@ -65,6 +66,7 @@ class ManualSteps:
 
     def _intercept(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any = None, **kwargs: Any) -> Any:
         local, replay = self.local, self.local.passes.manual
+        vars(optimizer)["_opt_called"] = True  # as a scheduler's wrapper does
         if replay is not None and replay.is_repeating:
             return replay.replay_step(closure)
         if local.is_in_lightning:
