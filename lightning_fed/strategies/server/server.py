@@ -31,7 +31,6 @@ from lightning_fed.constraints import OptionConstraints, members_of, shown, with
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import MARGIN, UpdateClipping, norm_of_difference, scale_update_
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.consensus import mean_of_trained
@@ -207,6 +206,8 @@ class ServerStrategy(LocalWorkMixin):
 
         The result is bitwise identical on every rank and for any number of ranks. It adds nothing to the byte count.
         """
+        from lightning_fed.federation.exchange.inner_products import inner_products
+
         rows = self.federation.rows[:, columns]
         sent = self.x.to(rows)[columns]
         return inner_products(rows, sent, self.contributors, self.exchange)
