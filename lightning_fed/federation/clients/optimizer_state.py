@@ -215,8 +215,8 @@ class GroupEntries:
             ValueError: if it keeps something for parameters where clients cannot be told apart.
         """
         inner = with_inner([optimizer], in_collections=True) or [optimizer]
-        main = (with_inner([optimizer]) or [optimizer])[0]
-        places, hidden = watched_places(inner), {each: hidden_state(each) for each in (optimizer, *inner)}
+        main = optimizer if inner[0] is optimizer else (with_inner([optimizer]) or [optimizer])[0]
+        places, hidden = watched_places(inner), {each: hidden_state(each) for each in {optimizer, *inner}}
         before, outer = copy_of(places), self._watched
         self._watched = inner, before
         self._copy_contents(places)
