@@ -145,3 +145,19 @@ def test_evaluating_an_older_checkpoint_keeps_epsilon_or_warns(kind, limit, tmp_
     assert any(f"has spent {second:.4g}" in str(each.message) for each in recwarn) == bool(limit)
     assert epsilon_after("fit", strategy) == epsilon_after("fit", kind(), 2 if limit else 3)
     assert epsilon_after("validate", kind(evaluate="clients"), ckpt_path=path) == first
+
+
+def test_a_fit_after_evaluating_an_older_checkpoint_draws_new_noise(tmp_path):
+    module, loader = Classifier(norm=False), DataLoader(DATA, 8)
+    trainer = silent_trainer(user_level(evaluate="clients"), max_epochs=0)
+
+    def further_round():
+        trainer.fit_loop.max_epochs = trainer.current_epoch + 1
+        trainer.fit(module, loader)
+        return trainer.strategy.x.clone()
+
+    further_round()
+    trainer.save_checkpoint(path := tmp_path / "first.ckpt")
+    second = further_round()
+    trainer.validate(module, loader, ckpt_path=path)
+    assert not torch.allclose(further_round(), second, atol=1e-3)

@@ -192,11 +192,12 @@ class PrivateMean(Aggregation):
         return state | self.adapted
 
     def load_state(self, state: dict[str, Any]) -> None:
-        self._keep_secret(state["secret"])
         self._uploads = {self._federation.round: state.get("uploads", 0)}
         earlier, round = self._earlier, self._federation.round
         rounds = state.get("earlier_rounds", 0) + round
         trainer: Any = self._federation.bank.module.trainer
+        if trainer.state.fn == "fit" or rounds >= earlier.rounds:  # else a further fit would repeat used noise
+            self._keep_secret(state["secret"])
         if trainer.state.fn == "fit" or rounds > earlier.rounds:  # else nothing is undone
             saved = {(z, S, N): count for z, S, N, count in state.get("history", ())}
             earlier.rounds, earlier.history = rounds, saved or {self._kind(): rounds}
