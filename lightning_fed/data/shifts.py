@@ -216,13 +216,15 @@ def rotated(angles: np.ndarray, index: int, sample: Any) -> Any:
 
     has_image = any(map(is_image, tensors.values()))  # otherwise one channel of integers is a gray image
 
-    def turned(value: Tensor) -> Tensor:
+    def turned(key: Any, value: Tensor) -> Tensor:
         if value.dim() == 2:
             return rotate(value[None], angle, InterpolationMode.NEAREST)[0]
-        is_mask = value.dtype in (torch.int64, torch.bool) or (has_image and not is_image(value))
+        is_mask = value.dtype in (torch.int64, torch.bool) or (
+            has_image and key not in (0, "image") and not is_image(value)
+        )
         blends = angle % 90 and not is_mask
         return rotate(value, angle, InterpolationMode.BILINEAR if blends else InterpolationMode.NEAREST)
 
     return replaced(
-        sample, {key: turned(each) for key, each in tensors.items() if each.dim() == 3 or each.shape in sizes}
+        sample, {key: turned(key, each) for key, each in tensors.items() if each.dim() == 3 or each.shape in sizes}
     )

@@ -106,3 +106,9 @@ def test_masks_turn_with_their_images(shape, angle, dtype):
     ]
     assert turned.shape == shape and turned.unique().tolist() == [0, 7]
     assert (image - turned).abs().max() < 6 and other.equal(torch.eye(2))
+
+
+def test_an_8_bit_gray_image_is_interpolated_beside_a_float_mask():
+    image = 200 * torch.ones(1, 8, 8, dtype=torch.uint8).triu()
+    data = ClientDataModule([(image, image / 200)], num_clients=1, partitioner=RotatedDomains([30]))
+    assert len(data.train_dataset[0][0].unique()) > 2
