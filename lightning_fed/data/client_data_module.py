@@ -282,7 +282,7 @@ class ClientDataModule(LightningDataModule):
         from lightning_fed.data.plain_fit import training_sampler
 
         samples = np.setdiff1d(np.arange(len(self.train_dataset)), np.concatenate(held_out)).tolist()
-        return training_sampler(trainer, samples, self.batch_size, self.drop_last)
+        return training_sampler(trainer, samples, len(self.train_dataset), self.batch_size, self.drop_last)
 
     @cached_property
     def _val_by_client(self) -> Dataset[Any] | None:

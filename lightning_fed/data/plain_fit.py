@@ -10,16 +10,19 @@ from torch.utils.data import SubsetRandomSampler
 from lightning_fed._lightning import Trainer, rank_zero_warn
 
 
-def training_sampler(trainer: Trainer, samples: list[int], batch_size: int, drop_last: bool) -> Iterable[int] | None:
-    """A random order of the training ``samples``; None if the loader should cover the whole dataset."""
+def training_sampler(
+    trainer: Trainer, samples: list[int], total: int, batch_size: int, drop_last: bool
+) -> Iterable[int] | None:
+    """A random order of the training ``samples``; None if the loader should cover all ``total`` samples."""
     if (trainer.state.fn, trainer.state.status) != ("fit", "running") or not trainer.enable_validation:
         return None
     ranks = trainer.world_size if trainer._accelerator_connector.use_distributed_sampler else 1
-    batches = (math.floor if drop_last else math.ceil)(math.ceil(len(samples) / ranks) / batch_size)
-    if 0 < batches <= resumed_batches(trainer):  # Lightning would repeat the whole epoch
+    rounded = math.floor if drop_last else math.ceil
+    batches, of_all = (rounded(math.ceil(size / ranks) / batch_size) for size in (len(samples), total))
+    if 0 < batches <= resumed_batches(trainer) < of_all:  # Lightning would repeat the whole epoch
         rank_zero_warn(
-            "The checkpoint is from a longer epoch, which included the samples of client_eval_split. The fit goes on "
-            "training on them, so its validation scores are too good. Start a new run."
+            "The checkpoint is from a longer epoch, with the samples of client_eval_split or a smaller batch size. "
+            "The fit trains on those samples, so its validation scores are too good. Start a new run."
         )
         return None
     return samples if ranks > 1 else SubsetRandomSampler(samples)  # Lightning shuffles and divides a common order

@@ -60,6 +60,15 @@ def test_a_plain_fit_resumes_late_in_an_epoch_that_included_held_out_samples(kin
         assert run(0.25, tmp_path / "step=3.ckpt") == expected
 
 
+def test_a_plain_fit_that_resumes_with_larger_batches_leaves_out_held_out_samples(tmp_path):
+    keep = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=5, save_top_k=-1)
+    for size, path in ((1, None), (2, tmp_path / "step=5.ckpt")):
+        data = ClientDataModule(samples(8), num_clients=2, client_eval_split=0.25, batch_size=size)
+        trainer = silent_trainer("auto", max_epochs=size, callbacks=[keep], enable_checkpointing=True)
+        trainer.fit(FastClassifier(norm=False), data, ckpt_path=path)
+    assert len(trainer.train_dataloader.sampler) == 6
+
+
 def fit(data):
     silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(OfFirstLoader(norm=False), data)
 
