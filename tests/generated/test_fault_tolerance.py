@@ -42,6 +42,7 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
         ({"unequal": 80, "decays_in_step": True}, "ranks differ in the learning rate"),
         ({"strategy": "gossip", "writes_vector": True}, "ranks differ in a hook's change"),
         ({"unequal": 60, "decays_in_update": True, "skewed": True}, "ranks differ in 'weight_decay'"),
+        ({"strategy": "gossip", "renorms": True, "restores_best": True, "gossip_steps": 8}, "differ in a hook's"),
         ({"teacher": True}, "the module shows the mean of 'tea"),
         ({"evaluate": "both", "client_validation": True}, "evaluate='both' scores only"),
         (MODEST | {"factor": "ramp"}, "MoDeST calls RampUp"),

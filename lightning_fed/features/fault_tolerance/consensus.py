@@ -54,7 +54,7 @@ class SharedDataConsensus(PeerConsensus):
         self._before = self._norms()
 
     def take_changes(self) -> dict[str, float]:
-        """The new norms of the tensors that hooks have changed, by name."""
+        """The new weighted norms of the tensors that hooks have changed, by name."""
         changes, self._changes = self._changes, {}
         return changes
 
@@ -77,6 +77,12 @@ class SharedDataConsensus(PeerConsensus):
         buffers = {layer.name for layer in bank.buffer_layers}
         tensors: dict[str, Tensor] = {name: each for name, each in bank.module.named_parameters() if each in kept}
         tensors |= {name: each for name, each in bank.module.named_buffers() if name in buffers}
-        norms = {name: each.norm() for name, each in tensors.items() if each.is_floating_point()}
+        norms = {name: weighted_norm(each) for name, each in tensors.items() if each.is_floating_point()}
         on_device = [norm.to(bank.placement.compute) for norm in norms.values()]
         return dict(zip(norms, torch.stack(on_device).nan_to_num().tolist())) if norms else {}
+
+
+def weighted_norm(tensor: Tensor) -> Tensor:
+    """Unlike a plain norm, it tells apart tensors that a constraint has normalized."""
+    parts = tensor.flatten().tensor_split(7)
+    return torch.stack([part.norm() / number for number, part in enumerate(parts, 1)]).norm()

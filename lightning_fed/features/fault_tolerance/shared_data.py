@@ -113,16 +113,17 @@ class SharedData(FaultTolerance):
         mine = EpochReport(self._trainer.current_epoch, logs, {} if exchange.peers.has_returned else common)
         reports = exchange.peers.reports.gather(mine, exchange.synchronous_ranks())
         self._earlier.append(mine._replace(logs={}))
+        is_double = self.federation.bank.rows.matrix.element_size() == 8
         for own in self._earlier:
             for report in reports:
                 if report.epoch == own.epoch and report.common and own.common:
-                    warn_of_differences(own.common, report.common)
+                    warn_of_differences(own.common, report.common, 1e-10 if is_double else 1e-5)
         return [logs, *(report.logs for report in reports)]
 
 
-def warn_of_differences(mine: dict[str, float], theirs: dict[str, float]) -> None:
+def warn_of_differences(mine: dict[str, float], theirs: dict[str, float], tolerance: float) -> None:
     for name in mine | theirs:
-        if not (name in mine and name in theirs and isclose(mine[name], theirs[name], rel_tol=1e-5)):
+        if not (name in mine and name in theirs and isclose(mine[name], theirs[name], rel_tol=tolerance)):
             rank_zero_warn(
                 f"With on_peer_loss='drop', ranks differ in {name}, and each trains with its own. Only the leader "
                 "validates, and the hooks and steps of another rank see only its own clients. Derive the value from "
