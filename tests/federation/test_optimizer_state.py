@@ -212,3 +212,15 @@ class Combined(torch.optim.Optimizer):
 @pytest.mark.parametrize(("where", "wrap"), [("attribute", Lookahead), ("defaults", Lookahead), ("state", Combined)])
 def test_an_inner_optimizer_is_each_clients_own(where: str, wrap: Any) -> None:
     assert_counts_per_client(where, 0, wrap=wrap)
+
+
+class Stateless(torch.optim.Optimizer):
+    def __init__(self, inner):
+        self.inner, self.param_groups = inner, inner.param_groups
+
+    def step(self):
+        self.inner.step()
+
+
+def test_a_listed_wrapper_needs_no_state():
+    assert_counts_per_client("state", 0, wrap=lambda inner: Combined(Stateless(inner)))

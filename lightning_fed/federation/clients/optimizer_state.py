@@ -48,7 +48,8 @@ def with_inner(optimizers: Iterable[Optimizer], *, in_collections: bool = False)
     collected: list[Optimizer] = []
 
     def add(optimizer: Optimizer) -> None:
-        if not isinstance(getattr(type(optimizer), "state", None), property):
+        is_complete = hasattr(optimizer, "state") and hasattr(optimizer, "param_groups")
+        if is_complete and not isinstance(getattr(type(optimizer), "state", None), property):
             found.append(optimizer)
         for value in vars(optimizer).values():
             if isinstance(value, Optimizer) and not (value in found and optimizer in collected):  # not its wrapper

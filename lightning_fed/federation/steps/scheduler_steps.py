@@ -123,7 +123,8 @@ class SchedulerSteps:
         with Patches() as patches, context:
             for scheduler in self._schedulers:
                 patches.set(scheduler, "step", partial(self._step, scheduler))
-                patches.wrap(scheduler, "state_dict", partial(unpatched_state, scheduler))
+                if hasattr(scheduler, "state_dict"):
+                    patches.wrap(scheduler, "state_dict", partial(unpatched_state, scheduler))
             yield
 
     def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
