@@ -110,6 +110,7 @@ def draw(seed, number):
     p.maybe("precision", 0.2 * ("precision" in p and not needs_float32), "bf16-true")
     p.maybe("optimizer", 0.6 * (p.get("optimizer") == "counting"), *COUNTING)
     p.maybe("optimizer", 0.5 * (p.get("optimizer") == "lookahead"), "listed_lookahead")
+    p.maybe("optimizer", 0.4 * (p.get("optimizer") == "lookahead"), "wrapped_counting")
     return dict(p)
 
 

@@ -169,8 +169,9 @@ class CountingSGD(torch.optim.SGD):
 class Lookahead(torch.optim.Optimizer):
     """A wrapper that skips ``Optimizer.__init__``, as most published ones do."""
 
-    def __init__(self, parameters):
-        self.inner, self.state = torch.optim.SGD(parameters, lr=0.05, momentum=0.9), defaultdict(dict)
+    def __init__(self, parameters, inner=None):
+        self.inner = OPTIMIZERS[inner](parameters) if inner else torch.optim.SGD(parameters, lr=0.05, momentum=0.9)
+        self.state = defaultdict(dict)
         self.param_groups, self.defaults = self.inner.param_groups, self.inner.defaults
 
     def step(self, closure=None):
@@ -217,6 +218,7 @@ OPTIMIZERS = {
     "nesterov": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
     "lookahead": Lookahead,
     "listed_lookahead": ListedLookahead,
+    "wrapped_counting": partial(Lookahead, inner="counting_group"),
     **COUNTING,
     "adamax": partial(torch.optim.Adamax, lr=0.01),
     "asgd": partial(torch.optim.ASGD, lr=0.1),

@@ -25,11 +25,24 @@ def is_of_torch(optimizer: Optimizer) -> bool:
     return type(optimizer).__module__.startswith("torch.optim.")
 
 
-def copy_for(optimizer: Optimizer, groups: Sequence[Sequence[Tensor]]) -> Optimizer:
-    """An optimizer with the same settings and no hooks or state, for other parameters, with a learning rate of 0.1."""
+def copy_for(optimizer: Optimizer, groups: Sequence[Sequence[Tensor]], outer: Sequence[Optimizer] = ()) -> Optimizer:
+    """An optimizer with the same settings and no hooks or state, for other parameters, with a learning rate of 0.1.
+
+    The copies of optimizers inside it have no parameters. ``outer`` are its own wrappers.
+    """
+
+    def copied(value: Any) -> Any:
+        if isinstance(value, Optimizer) and hasattr(value, "param_groups") and value not in outer:
+            return copy_for(value, [()] * len(value.param_groups), [*outer, optimizer])
+        if type(value) is dict:
+            return {key: copied(each) if isinstance(each, Optimizer) else each for key, each in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(copied(each) if isinstance(each, Optimizer) else each for each in value)
+        return copy.copy(value)
+
     another = object.__new__(type(optimizer))
     left_out = ("step", "state", "param_groups")
-    another.__dict__ = {key: copy.copy(value) for key, value in optimizer.__dict__.items() if key not in left_out}
+    another.__dict__ = {key: copied(value) for key, value in optimizer.__dict__.items() if key not in left_out}
     another.__dict__.update(_optimizer_step_pre_hooks=OrderedDict(), _optimizer_step_post_hooks=OrderedDict())
     another.state = defaultdict(dict)
     another.param_groups = [
@@ -86,7 +99,7 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 @isolate_rng(include_cuda=False)
 def stacking_problem(optimizer: Optimizer) -> str | None:
     """Why stepping two clients' stacked parameters differs from stepping each client, as with LAMB; else None."""
-    if with_inner([optimizer], in_collections=True) != with_inner([optimizer]):  # a trial would step the originals
+    if with_inner([optimizer], in_collections=True) != with_inner([optimizer]):  # which a trial does not cover
         return "combines other optimizers"
     templates = [
         [*{x.shape: x.detach().expand(2, *x.shape) for x in group["params"] if x.is_floating_point()}.values()]
