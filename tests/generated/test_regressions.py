@@ -28,6 +28,7 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
+TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
 PROGRAMS = {
     "integer buffers are combined before a resumed round is planned": (
         "resume",
@@ -490,6 +491,9 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
     ),
+    "a sharded wrapper's inner counter": ("sharded", {"strategy": "fedavg", "optimizer": "wrapped_counting"}),
+    "a callback writes before the module, under EControl": ("alone", TWO_WRITERS | {"strategy": "econtrol"}),
+    "the same with one client": ("alone", TWO_WRITERS | {"strategy": "fedavg", "clients": 1}),
     "optimizers in a wrapper's list": ("vectorized", {"strategy": "fedavg", "optimizer": "listed_lookahead"}),
     "a callback's teacher beside fine-tuning": (
         "alone",

@@ -124,11 +124,14 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
     ]
     has_readers = has_averages = has_writers = False
     one_model = federation.num_clients == 1 or federation.bank.one_model  # which one write serves
+    is_private = federation.algorithm.hides_clients
     for hook in in_use:
         callback, name = hook.callback, hook.name
         # Lightning's own call at the end of a step is that of a single client, and follows the schedulers.
-        is_alone = name == END and federation.num_clients == 1
-        if not is_alone and hook.runs_per_client(kept_aside.are_in, federation.algorithm.hides_clients, one_model):
+        # It also follows the module's hook, which a write to the weights must precede.
+        is_late = name == END and is_in_use(END, module) and hook.may_write and hook.reads_weights
+        is_alone = name == END and federation.num_clients == 1 and not is_late
+        if not is_alone and hook.runs_per_client(kept_aside.are_in, is_private, one_model and not is_late):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
         if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
