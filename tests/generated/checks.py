@@ -218,13 +218,14 @@ class Trial(RankChecks):
         try:
             return fit(self.p, saves=bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER)
         except Crashed as crash:
-            if crash.args[0] == self.crash_of_plain_fit():
+            controls = self.p, without(self.p, *VALIDATION)  # plain Lightning rejects an interval beyond the epoch
+            if crash.args[0] in map(self.crash_of_plain_fit, controls):
                 raise Skipped("plain Lightning fails in the same place") from crash
             raise
 
-    def crash_of_plain_fit(self):
+    def crash_of_plain_fit(self, p):
         try:
-            fit(without(self.p, "strategy", *NOT_ALONE) | {"only_client": 0})
+            fit(without(p, "strategy", *NOT_ALONE) | {"only_client": 0})
         except Outcome as outcome:
             return outcome.args[0]
 

@@ -98,6 +98,8 @@ class RankChecks:
         """Two sites with their own data equal their simulation."""
         p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs", "pruning")
         p |= {"clients": 2, "data": "loaders"}
+        if p.get("argument") == ["personal_head", True]:  # no site has the mean of the heads
+            p |= {"evaluate": "personal", "client_validation": True}
         try:
             simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})
         except Refused as refusal:
