@@ -38,6 +38,10 @@ OptimizerState = defaultdict[Any, dict[Any, Any]]
 ADDED = "added to param_groups"
 
 
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
 def with_inner(optimizers: Iterable[Optimizer], *, in_collections: bool = False) -> list[Optimizer]:
     """These, and the optimizers that they wrap (Lookahead and its kind); each has a state that clients share if unseen.
 
@@ -78,7 +82,7 @@ def callback_state(
     states: list[OptimizerState], names: Mapping[Tensor, str], keys: set[str], optimizer: Optimizer
 ) -> OptimizerState:
     """What callbacks keep for an optimizer's parameters in other optimizers' states, as ``state[key][name]``."""
-    held = {names.get(parameter, "") for group in optimizer.param_groups for parameter in group["params"]}
+    held = {names.get(parameter, "") for parameter in parameters_of(optimizer)}
     held |= {name.removesuffix("_orig") for name in held}  # as before pruning
     found: OptimizerState = defaultdict(dict)
     for key, entries in (item for state in states for item in state.items()):
@@ -102,15 +106,13 @@ def keys_of_weights(initial: Any) -> set[Any]:
 
 def numbered(optimizer: Optimizer, state: OptimizerState) -> dict[Any, Any]:
     """A state as torch saves it: by the numbers of parameters."""
-    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-    numbers = {id(parameter): number for number, parameter in enumerate(parameters)}
+    numbers = {id(parameter): number for number, parameter in enumerate(parameters_of(optimizer))}
     return with_inner_keys(optimizer, {numbers.get(id(key), key): x for key, x in state.items()}, as_names=True)
 
 
 def with_inner_keys(optimizer: Optimizer, state: dict[Any, Any], *, as_names: bool) -> dict[Any, Any]:
     """Replace the parameters in ``state[name][parameter]`` by names for a checkpoint, or the reverse."""
-    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-    pairs = ((parameter, f"parameter {number}") for number, parameter in enumerate(parameters))
+    pairs = ((parameter, f"parameter {number}") for number, parameter in enumerate(parameters_of(optimizer)))
     keys: dict[Any, Any] = dict(pairs) if as_names else {name: parameter for parameter, name in pairs}
     named = {name: inner for name, inner in state.items() if isinstance(name, str) and type(inner) is dict}
     return state | {name: {keys.get(key, key): x for key, x in inner.items()} for name, inner in named.items()}

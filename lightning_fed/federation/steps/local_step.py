@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
+from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -24,7 +25,6 @@ from lightning_fed.federation.steps.client_rates import rates_of
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
-from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import (
     skipping_remainder,

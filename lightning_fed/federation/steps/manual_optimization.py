@@ -10,8 +10,8 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 
 class ManualSteps:

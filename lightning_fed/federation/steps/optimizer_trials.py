@@ -13,11 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import isolate_rng
-from lightning_fed.federation.clients.optimizer_state import with_inner
-
-
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+from lightning_fed.federation.clients.optimizer_state import parameters_of, with_inner
 
 
 def is_of_torch(optimizer: Optimizer) -> bool:
