@@ -70,6 +70,14 @@ class Patches(ExitStack):
         """Call ``wrapper(method, ...)`` instead of an object's method."""
         self.set(owner, name, partial(wrapper, getattr(owner, name)))
 
+    def wrap_hook(self, module: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """The same for Lightning's calls of a module's hook. Its other hooks and steps still call the original."""
+
+        def call(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            return wrapper(hook, *args, **kwargs) if module._current_fx_name == name else hook(*args, **kwargs)
+
+        self.wrap(module, name, call)
+
     def override(self, owner: object, **members: Any) -> None:
         """Give an object a subclass of the same name with these members: an instance cannot override a property."""
         base = type(owner)

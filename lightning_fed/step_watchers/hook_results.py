@@ -22,8 +22,6 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
     known = set[str]()
 
     def watched(name: str, hook: Callable[[], Any]) -> Any:
-        if module._current_fx_name != name:  # another hook calls it
-            return hook()
         before, result = numbers_of(module), hook()
         first, *others = gather({key: [before.get(key), now] for key, now in numbers_of(module).items()})
         has_run = "validation" in name and module.trainer.num_sanity_val_steps  # before it was watched
@@ -41,7 +39,7 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
 
     for name in ("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
         if is_overridden(name, module):
-            patches.wrap(module, name, partial(watched, name))
+            patches.wrap_hook(module, name, partial(watched, name))
 
 
 def numbers_of(module: LightningModule) -> dict[str, float]:

@@ -52,5 +52,5 @@ def watch_kept_gradients(module: LightningModule, patches: Patches) -> None:
         hooks(module, optimizer)  # which may assign further gradients
         stepped.update(with_gradient, (each for each in parameters_of(optimizer) if each.grad is not None))
 
-    own.wrap(module, "optimizer_zero_grad", zero_grad)
+    own.wrap_hook(module, "optimizer_zero_grad", zero_grad)
     own.wrap(module.trainer.precision_plugin, "_after_closure", before_step)

@@ -111,6 +111,7 @@ def draw(seed, number):
     p.maybe("optimizer", 0.6 * (p.get("optimizer") == "counting"), *COUNTING)
     p.maybe("optimizer", 0.5 * (p.get("optimizer") == "lookahead"), "listed_lookahead")
     p.maybe("optimizer", 0.4 * (p.get("optimizer") == "lookahead"), "wrapped_counting")
+    p.flags(shares_hooks=0.03)
     return dict(p)
 
 

@@ -96,6 +96,27 @@ class LogsSteps(Observes):
         self.log("val_both", logits.square().mean(), on_step=True, on_epoch=True)
 
 
+class SharesHooks:
+    """Validation calls the hooks of other stages, with an argument that Lightning does not pass."""
+
+    def on_train_batch_start(self, *args, scale=None):
+        return scale or super().on_train_batch_start(*args)
+
+    def on_train_batch_end(self, *args, scale=None):
+        return scale or super().on_train_batch_end(*args)
+
+    def on_train_epoch_end(self, scale=None):
+        return scale or super().on_train_epoch_end()
+
+    def on_test_epoch_end(self, scale=None):
+        return scale or super().on_test_epoch_end()
+
+    def on_validation_epoch_end(self):
+        super().on_validation_epoch_end()
+        hooks = self.on_train_batch_start, self.on_train_batch_end, self.on_train_epoch_end, self.on_test_epoch_end
+        self.log("val_shared", sum(hook(scale=2.0) for hook in hooks))
+
+
 EVALUATION = {
     "metric_per_loader": MetricPerLoader,
     "collection": LogsCollection,

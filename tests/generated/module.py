@@ -10,7 +10,7 @@ from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from tests.generated import problem
 from tests.generated.axes import LORA
-from tests.generated.evaluation import EVALUATION
+from tests.generated.evaluation import EVALUATION, SharesHooks
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS, ReplacesStateAtStart
 from tests.generated.methods import MANUAL, METHODS
@@ -145,7 +145,8 @@ class NoisyClassifier(Classifier):
 
 def module_of(p, records):
     kind = NoisyClassifier if "random_hook" in p else Classifier
-    mixins = [mixin for key, mixin in MIXINS.items() if key == p.get("rewritten")]
+    mixins = [SharesHooks] * ("shares_hooks" in p)
+    mixins += [mixin for key, mixin in MIXINS.items() if key == p.get("rewritten")]
     mixins += [mixin for key, mixin in DRAWN.items() if key in p]
     if mixins:
         kind = type(kind.__name__, (*mixins, kind), {})

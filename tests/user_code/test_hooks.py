@@ -138,3 +138,23 @@ def test_a_hook_that_is_put_into_an_object_is_called() -> None:
     trainer = silent_trainer(FedAvgStrategy(num_clients=1), max_epochs=1, callbacks=[callback])
     trainer.fit(module, loaders(clients(1))[0])
     assert called == {"Classifier": trainer.global_step, "Callback": trainer.global_step}
+
+
+class StepsInHelper(Classifier):
+    automatic_optimization = False
+
+    def optimizer_step(self, optimizer, loss):
+        optimizer.zero_grad()
+        self.manual_backward(loss)
+        optimizer.step()
+
+    def training_step(self, batch, batch_idx):
+        self.optimizer_step(self.optimizers(), loss=super().training_step(batch, batch_idx))
+
+
+def test_a_manual_step_may_call_its_own_optimizer_step():
+    expected, module = Classifier(norm=False), StepsInHelper(norm=False)
+    module.load_state_dict(expected.state_dict())
+    for each in expected, module:
+        silent_trainer(FedAvgStrategy(num_clients=2, seed=0), max_epochs=1).fit(each, loaders(clients(2))[0])
+    torch.testing.assert_close(module.state_dict(), expected.state_dict())

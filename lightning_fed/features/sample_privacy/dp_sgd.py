@@ -405,9 +405,9 @@ class DPSGD(Extension):
             trainer.save_checkpoint(path := os.path.join(folder, CHECKPOINT), weights_only=False)
             rank_zero_info(f"The privacy budget is exhausted. Saved {path}")
 
-    def _end_epoch(self, module: LightningModule, hook: Callable[[], None]) -> None:
+    def _end_epoch(self, module: LightningModule, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         with unlogged(module):  # it usually logs what the steps have collected
-            hook()
+            result = hook(*args, **kwargs)
         if self._has_nonfinite:
             warnings.warn(
                 "Some samples had non-finite gradients, which sample_privacy counts as zero. Check the data for "
@@ -416,6 +416,7 @@ class DPSGD(Extension):
             )
         warn_of_new_buffers(self.federation.bank)
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
+        return result
 
     def epsilons(self) -> np.ndarray:
         return self.accountants.epsilons()

@@ -107,10 +107,10 @@ class SiteEvaluationLoop:
         for name in (f"on_{self._stage}_epoch_end", f"on_{self._stage}_end", *further_hooks):
             self._patches.wrap(owner, name, partial(self._call_hook, name))
 
-    def _call_hook(self, name: str, hook: Callable[..., None], *args: Any) -> None:
+    def _call_hook(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Hooks often concatenate the outputs of the epoch's steps."""
         try:
-            hook(*args)
+            return hook(*args, **kwargs)
         except Exception as error:
             if self._has_data:
                 raise

@@ -51,11 +51,11 @@ class Sites(Extension):
         patches.enter_context(metrics_within(ranks.site))
         self._means = SiteMeanWarning(applies=len({*ranks.site_of}) > 1)
         patches.enter_context(watch_compute(self._notice_metric))
-        patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
+        patches.wrap_hook(module, "on_train_epoch_end", self._end_training_epoch)
         if not trainer.predicting:
             SiteEvaluationLoop(self.federation, trainer, patches).install()
         for hook in ("on_validation_epoch_end", "on_test_epoch_end"):
-            patches.wrap(module, hook, self._end_evaluation)
+            patches.wrap_hook(module, hook, self._end_evaluation)
         if ranks.site.is_global_zero and not trainer.fast_dev_run:  # type: ignore[attr-defined]
             patches.wrap(trainer._logger_connector, "log_metrics", MetricsFile(self.federation, trainer).log_metrics)
         for callback in saving_callbacks(trainer):

@@ -11,6 +11,7 @@ from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.idle_ranks import ENDS_ALONE
 
 
@@ -27,7 +28,7 @@ class StepStops(Extension):
 
     def start_training(self, local: Any, stack: ExitStack) -> None:
         if not self.federation.ranks.is_elastic:  # else the others may go on without this site
-            self._patches.wrap(local.module, "on_train_batch_start", self._start_step)
+            self._patches.wrap_hook(local.module, START, self._start_step)
 
     def _start_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
         if (answer := start(*args)) == -1 and self._is_any_idle():

@@ -42,7 +42,7 @@ def watch_client_tensors(own: OwnValues, module: LightningModule, patches: Patch
                 stacklevel=1,
             )
 
-    patches.wrap(module, "on_train_epoch_end", watched)
+    patches.wrap_hook(module, "on_train_epoch_end", watched)
 
 
 def of_one_client(own: OwnValues) -> dict[str, Tensor]:

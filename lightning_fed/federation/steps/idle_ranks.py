@@ -16,6 +16,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.client_rates import rates_of
+from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.local_step import LocalStep
 
 Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
@@ -56,7 +57,7 @@ class IdleRanks:
     def install(self, patches: Patches) -> None:
         module, loop = self._local.module, self._local.module.trainer.fit_loop.epoch_loop
         self._of_phase = patches.enter_context(Patches())
-        patches.wrap(module, "on_train_batch_start", self.begin_step)
+        patches.wrap_hook(module, START, self.begin_step)
         for optimization in (loop.automatic_optimization, loop.manual_optimization):
             patches.wrap(optimization, "run", self.with_outputs)
 

@@ -70,11 +70,11 @@ class ModuleHooks:
         self.schedulers.install(patches)
         if self.transfer.are_in_use:
             patches.wrap(module, "_on_before_batch_transfer", unless_joint)
-        patches.set(module, START, lambda batch, batch_idx: self._start_all(begin(batch_idx)))
+        patches.wrap_hook(module, START, lambda hook, batch, batch_idx: self._start_all(begin(batch_idx)))
         if END in self._own:  # Lightning calls too late: clients have communicated. See `end`
-            patches.set(module, END, lambda *arguments: None)
+            patches.wrap_hook(module, END, lambda *arguments: None)
         if "optimizer_step" in self._own:
-            patches.set(module, "optimizer_step", lambda *arguments: self._step(*arguments))
+            patches.wrap_hook(module, "optimizer_step", lambda hook, *arguments: self._step(*arguments))
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 

@@ -34,7 +34,7 @@ def allow_uneven_ranks(fit: Fit, module: LightningModule) -> None:
         if is_in_use(hook, module):
             fit.patches.wrap(module, hook, partial(with_uneven_gathers, fit.federation.ranks.site))
     if is_in_use(HOOK, module):
-        fit.patches.wrap(module, HOOK, partial(share_hook_logs, fit, module))
+        fit.patches.wrap_hook(module, HOOK, partial(share_hook_logs, fit, module))
 
 
 def sync_metric(
@@ -76,8 +76,6 @@ def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None])
 
     A synchronized mean is weighted by the number of results, which under DDP would be equal on all ranks.
     """
-    if module._current_fx_name != HOOK:  # another hook calls it
-        return hook()
     results: Any = module.trainer._results
     if module.trainer.progress_bar_callback is not None:  # which has computed metrics on the first rank only
         results.metrics(on_step=False)
