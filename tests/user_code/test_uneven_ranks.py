@@ -23,6 +23,7 @@ class Scored(LightningModule):
     def __init__(self):
         super().__init__()
         self.weight, self.seen, self.history = torch.nn.Parameter(torch.ones(2)), [], []
+        self.sizes = []  # which is never cleared
         self.auroc, self.retrieval, self.validation = BinaryAUROC(), RetrievalMAP(), RetrievalMAP()
 
     def scores(self, x):
@@ -35,6 +36,7 @@ class Scored(LightningModule):
         self.log("mean", x.mean(), on_step=False, on_epoch=True, batch_size=torch.tensor(len(x)))
         self.log("mid", x.mean())
         self.seen.append(x)
+        self.sizes.append(len(x))
         return (x @ self.weight).square().mean()
 
     def on_validation_start(self):

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Container, Iterator
 from typing import Any
 
+from lightning_fed.federation.clients.callback_numbers import OUTSIDE
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.clients.values import CONSTANTS, entries_of, is_buffer, is_object, paths_in, refill
@@ -30,6 +31,7 @@ class Results:
         self._keys: dict[str, dict[Any, None]] = {}  # of each dictionary, in the order of their insertion
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
         self._excluded: set[str] = set()
+        self._cleared: set[str] = set()  # prefixes of the places in which a hook has ever cleared one
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
 
     def __contains__(self, path: object) -> bool:
@@ -40,7 +42,9 @@ class Results:
         return any(each for path, each in self._gathered.items() if path == name or path.startswith(f"{name}."))
 
     def longest(self) -> int:
-        return max(map(len, self._gathered.values()), default=0)
+        """The number of outputs. A history of the whole fit counts only if hooks clear no other collection."""
+        paths = (path for path in self._gathered if f"{path}.".startswith(tuple(self._cleared) or ""))
+        return max((len(self._gathered[path]) for path in paths if not path.startswith(OUTSIDE)), default=0)
 
     def entries(self) -> dict[str, list[Any]]:
         """By path."""
@@ -102,6 +106,8 @@ class Results:
             self._keys[name] = dict.fromkeys(value)
         now = {path: collection for path, collection, _ in self._collections_in(name, value)}
         for path in [path for path in self._gathered if path == name or path.startswith(f"{name}.")]:
+            if path in self and not (now.get(path) or path.startswith(OUTSIDE)):
+                self._cleared.add(f"{name}.")
             if path in now and path in self:
                 self._gathered[path] = [*now[path]]
             else:

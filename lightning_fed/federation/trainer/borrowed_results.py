@@ -52,15 +52,15 @@ def run_with_results(local: LocalStep, hook: Callable[[], None]) -> bool:
 def results_of_another_rank(local: LocalStep) -> dict[str, Any]:
     """Those of the first rank that has any, as plain values; nothing if this one has its own. A collective call."""
     ranks, own = local.federation.ranks, local.bank.own
-    have = ranks.gather_plain(bool(places := own.results()))
-    if all(have) or not any(have):
+    have = ranks.gather_plain(mine := bool(places := own.results()) + bool(own.num_results()))  # 1: only a history
+    if min(have) == max(have):
         return {}
     lent = {}
-    for name, place in places.items() if ranks.global_rank == have.index(True) else ():
+    for name, place in places.items() if ranks.global_rank == have.index(max(have)) else ():
         with suppress(TypeError):
             lent[name] = to_plain(place.get(), {}), host_mask(place.get())
     lent = ranks.gather_files(lent)
-    return {} if places else lent
+    return {} if mine == max(have) else {name: value for name, value in lent.items() if name not in places}
 
 
 def run_again(local: LocalStep, hook: Callable[[], None], results: dict[str, Any]) -> None:
