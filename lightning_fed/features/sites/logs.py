@@ -16,6 +16,7 @@ from torchmetrics import MaxMetric, Metric, MinMetric, SumMetric
 from torchmetrics.metric import CompositionalMetric
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.direct_logs import plain_log
 from lightning_fed.features.sites.pooling import MetricPool
 from lightning_fed.features.sites.reports import SiteReports
 from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEntry, Logs, merge_logs
@@ -130,7 +131,7 @@ class SiteLogs:
                 each[name] = entry
         for name, entry in each.items():
             logger = None if entry.logger else False
-            self.module.log(name, entry.result().float(), logger=logger, add_dataloader_idx=False, batch_size=1)
+            plain_log(self.module)(name, entry.result().float(), logger=logger, add_dataloader_idx=False, batch_size=1)
         for metric in self._computed:  # as Lightning does with metrics that it computes
             metric.reset()
         self._computed, self._published = [], set()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, partialmethod
-from itertools import product, takewhile
+from itertools import product
 from numbers import Number
 from operator import attrgetter
 from typing import Any
@@ -22,6 +22,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, extract_batch_size, rank_zero_warn
+from lightning_fed._lightning.direct_logs import log_of, overrides_log, plain_log, redirected_logs
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
@@ -164,7 +165,6 @@ class ClientLogs:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
         compiled = getattr(self.module, "_compiler_ctx", None) is not None
         self._caught: Callable[..., None] = torch.compiler.disable(self.log) if compiled else self.log
-        self._is_overridden = overrides_log(self.module)
         self.ignored = torch.compiler.disable(ignore_log) if compiled else ignore_log
 
     def mute(self) -> None:
@@ -188,13 +188,16 @@ class ClientLogs:
 
     def __enter__(self) -> None:
         self._patch = Patch(self.module, "log", self._caught)
-        if self._is_overridden and self._caught is not self.ignored:  # the override runs, as in Lightning
+        if overrides_log(self.module) and self._caught is not self.ignored:  # the override runs, as in Lightning
             self._patch = Patch(
                 LightningModule, "log", partialmethod(log_of, self.module, self._caught, LightningModule.log)
             )
+        self._direct = redirected_logs(self.module, self._caught)
         self._patch.__enter__()
+        self._direct.__enter__()
 
     def __exit__(self, *error: object) -> None:
+        self._direct.__exit__(None, None, None)
         self._patch.__exit__()
         self._batch, self._clients = None, ()
 
@@ -431,8 +434,7 @@ class ClientLogs:
     def _publish(self, name: str, value: Any, entry: LogEntry, on_step: bool) -> None:
         if isinstance(value, Tensor):
             value = value.to(self.module.device, logged_dtype(self.module))
-        log = partial(LightningModule.log, self.module) if self._is_overridden else self.module.log
-        log(
+        plain_log(self.module)(
             name,
             value,
             prog_bar=entry.prog_bar,
@@ -450,14 +452,3 @@ def log_as_step(results: Any, log: Callable[..., None], hook: str, name: str, *a
     step = STEP_OF.get(hook)
     is_taken = f"{step}.{name}" in results and results[f"{step}.{name}"].meta.on_step
     log(step if step and not is_taken and kwargs["logger"] else f"{hook}{OF_STEPS}", name, *args, **kwargs)
-
-
-def overrides_log(module: LightningModule) -> bool:
-    return any(
-        "log" in vars(kind) for kind in takewhile(lambda kind: kind is not LightningModule, type(module).__mro__)
-    )
-
-
-def log_of(caller: Any, module: Any, caught: Any, plain: Any, /, *args: Any, **kwargs: Any) -> None:
-    """Replaces ``LightningModule.log``, which other modules than the caught one may call too."""
-    caught(*args, **kwargs) if caller is module else plain(caller, *args, **kwargs)

@@ -10,6 +10,7 @@ from operator import itemgetter
 from typing import Any
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.direct_logs import plain_log
 from lightning_fed.federation.rounds.client_metrics import ClientValues, personal_summary
 from lightning_fed.federation.rounds.client_steps import ClientSteps
 
@@ -65,7 +66,7 @@ class ClientResults:
 
     def _log(self, name: str, logged: ClientValues, summarize: Callable[[ClientValues], dict[str, float]]) -> None:
         for ending, value in summarize(logged).items():
-            self.module.log(name + ending, float(value), on_epoch=True, add_dataloader_idx=False, batch_size=1)
+            plain_log(self.module)(name + ending, float(value), on_epoch=True, add_dataloader_idx=False, batch_size=1)
 
     def _gather(self, source: str, mine: list[Any]) -> Iterable[Any]:
         return self.federation.ranks.gather_plain(mine)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_fed._lightning import rank_zero_info
+from lightning_fed._lightning.direct_logs import overrides_log
 from lightning_fed.federation.steps.direct_calls import has_step_hooks
 from lightning_fed.federation.steps.local_step import LocalStep
 
@@ -23,6 +24,8 @@ def check_step_settings(local_step: LocalStep) -> None:
         raise CannotVectorize(f"{type(module).__name__} has automatic_optimization=False, which cannot be vectorized")
     if getattr(module, "_compiler_ctx", None) is not None:
         raise CannotVectorize(f"{type(module).__name__} is compiled, and vmap does not support compiled code")
+    if overrides_log(module):
+        raise CannotVectorize(f"{type(module).__name__} overrides log, which must get the values of single clients")
     if ranks_per_client > 1:
         raise CannotVectorize(f"ranks_per_client={ranks_per_client} trains one client on several ranks")
     if local_step.hooks_in_use:
