@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.steps.direct_calls import call_closure
@@ -61,6 +61,11 @@ class DeferredSteps(ManualSteps):
         return output
 
     def take_step(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any) -> Any:
+        if names := [*getattr(step, "keywords", ())]:
+            rank_zero_warn(
+                f"{self._name} steps the optimizer after the exchange of gradients, without the arguments {names} of "
+                "your call. Set them in its param_groups, or use FedAvg or gossip."
+            )
         with torch.enable_grad():
             loss = call_closure(closure)
         held = {*parameters_of(optimizer)}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, partialmethod, update_wrapper
+from functools import cache, partial, partialmethod, update_wrapper
+from inspect import signature
 from typing import Any
 
 from torch.nn import Module
@@ -64,7 +65,12 @@ class ManualSteps:
         """Step an optimizer with a closure that also corrects the gradients."""
         return step(closure=closure)
 
-    def _intercept(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any = None, **kwargs: Any) -> Any:
+    def _intercept(self, optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if "closure" in (names := argument_names(type(optimizer).step)):
+            kwargs.update(zip(names[: len(args)], args, strict=True))
+        elif "closure" not in kwargs:
+            step = partial(after_closure, step, *args)
+        closure = kwargs.pop("closure", None)
         local, replay = self.local, self.local.passes.manual
         vars(optimizer)["_opt_called"] = True  # as a scheduler's wrapper does
         if replay is not None and replay.is_repeating:
@@ -82,3 +88,17 @@ class ManualSteps:
         if replay is not None:
             replay.record_step()
         return loss
+
+
+@cache
+def argument_names(step: Callable[..., Any]) -> list[str]:
+    """Those after ``self``. A ``step`` with ``**kwargs`` is taken to accept a closure."""
+    arguments = [*signature(step).parameters.values()][1:]
+    return ["closure" if x.kind is x.VAR_KEYWORD else x.name for x in arguments if x.kind is not x.VAR_POSITIONAL]
+
+
+def after_closure(step: Callable[..., Any], /, *args: Any, closure: Any, **kwargs: Any) -> Any:
+    """Call a ``step`` that takes no closure."""
+    if closure is not None:
+        closure()
+    return step(*args, **kwargs)

@@ -127,18 +127,17 @@ class SchedulerSteps:
                     patches.wrap(scheduler, "state_dict", partial(unpatched_state, scheduler))
             yield
 
-    def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+    def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
         if self._is_paused():
-            return
-        step = partial(type(scheduler).step, scheduler, *args, **kwargs)
+            return None
+        step = partial(unpatched_step, scheduler, *args, **kwargs)
         if self._is_stepping:  # by an enclosing scheduler, whose own step is the one to replay
-            step()
-            return
-        if isinstance(scheduler, ReduceLROnPlateau) and args:
-            self._compare_metrics(scheduler, float(args[0]))
+            return step()
+        if isinstance(scheduler, ReduceLROnPlateau) and (args or "metrics" in kwargs):
+            self._compare_metrics(scheduler, float(args[0] if args else kwargs["metrics"]))
         self._asked.append(step)
-        with self.unrecorded():
-            self._bank.training.entries.as_user(self._take, step)  # the rate is common, also if an optimizer calls this
+        with self.unrecorded():  # the rate is common, also if an optimizer calls this
+            return self._bank.training.entries.as_user(self._take, step)
 
     def _compare_metrics(self, scheduler: Any, metric: float) -> None:
         client, earlier = self._metrics.setdefault((id(scheduler), len(self._asked)), (self._client, metric))
@@ -149,14 +148,12 @@ class SchedulerSteps:
                 stacklevel=1,
             )
 
-    def _take(self, step: partial[Any]) -> None:
+    def _take(self, step: partial[Any]) -> Any:
         """Step a scheduler; a step with a metric or an explicit epoch is not repeated."""
         if not self._active or len(step.args) > 1 or step.keywords:
-            step()
-            return
-        for _ in range(self.repeats):
-            if not is_finished(step.args[0]):
-                step()
+            return step()
+        results = [step() for _ in range(self.repeats) if not is_finished(step.args[0])]
+        return results[-1] if results else None
 
     def stepped(self) -> list[int]:
         """The numbers of the schedulers that this joint step has stepped without arguments, in order."""
@@ -165,7 +162,7 @@ class SchedulerSteps:
 
     def follow(self, stepped: list[int]) -> None:
         """Let a rank without work take the steps that another has :meth:`stepped`."""
-        self._last[True] = [partial(type(each := self._schedulers[number]).step, each) for number in stepped]
+        self._last[True] = [partial(unpatched_step, self._schedulers[number]) for number in stepped]
 
     def end_step(self, is_typical: bool, ends_window: bool, has_updated: bool) -> None:
         """The joint step is over. A rank whose clients had no work takes the steps of an earlier one, as others do.
@@ -183,6 +180,12 @@ class SchedulerSteps:
             self._last[ends_window or has_updated] = self._settled + self._asked
         self._has_updated = not ends_window and (has_updated or self._has_updated)
         self._settled, self._asked, self._client, self._metrics = [], [], None, {}
+
+
+def unpatched_step(scheduler: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """The user may have replaced ``step`` on the object."""
+    step = without_patches(scheduler, vars(scheduler)).get("step") or partial(type(scheduler).step, scheduler)
+    return step(*args, **kwargs)
 
 
 def unpatched_state(scheduler: Any, state_dict: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
