@@ -32,7 +32,10 @@ class EndHookValues:
             self._first_step.wrap(fit.joint_step, "end_batch", self._end_first_step)
 
     def _numbers(self) -> dict[str, float]:
-        return attribute_numbers(self._module, {place.id for place in self._fit.federation.bank.own.places.values()})
+        of_clients = {place.id for place in self._fit.federation.bank.own.places.values()}
+        layers = () if self._module.trainer.evaluating else self._module.named_modules()
+        modes = {f"{name}.training".lstrip("."): int(layer.training) for name, layer in layers}
+        return attribute_numbers(self._module, of_clients) | modes
 
     def _run_hooks(self, run: Callable[[], Any]) -> Any:
         self._warn()
@@ -67,5 +70,5 @@ class EndHookValues:
             rank_zero_warn(
                 f"Hooks at the end of an epoch or a validation had changed {names[:5]}, or a reload of the data had. "
                 "As in plain Lightning, each starts from its initial value after resuming. If training or a metric "
-                "depends on it, use a buffer."
+                "depends on it, use a buffer, or set it again in on_train_epoch_start."
             )
