@@ -99,6 +99,11 @@ class Patches(ExitStack):
             filters[:] = [each for each in filters if each is not entry]
 
 
+def is_patched(owner: object, name: str) -> bool:
+    """Whether an attribute is a patch's replacement, which nothing has overwritten."""
+    return any(vars(owner).get(name) is patch.replacement for patch in ACTIVE.get((id(owner), name), ()))
+
+
 def without_patches(owner: object, state: Any) -> Any:
     """The result of an object's ``__getstate__`` as it would be without patches."""
     if not isinstance(state, dict):

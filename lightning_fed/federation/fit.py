@@ -106,6 +106,8 @@ class Fit:
         """Load and move the minibatches of the next joint step; returns what Lightning sees of them."""
         federation, hooks = self.federation, self.joint_step.hooks
         self._load(batch)
+        if batch.index == 0 and federation.num_clients > 1:
+            hooks.warn_of_late_hooks()
         if federation.data.shares_full_batch:
             batch.replace(client_copy, one_by_one=False)
         if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch

@@ -28,6 +28,7 @@ class CallbackHooks:
     Attributes:
         per_client: the hooks that run in each client's turn, by name.
         watched: by the id of a callback, what runs its hooks to see whether they set the learning rate.
+        present: the ids of the callbacks that the Trainer had when the joint step began.
         is_calling: a per-client hook is running.
         is_seen: some callback has a batch hook.
     """
@@ -36,6 +37,7 @@ class CallbackHooks:
         self._local, self._module = local, local.module
         self.per_client: dict[str, list[Hook]] = {START: [], END: []}
         self.watched: dict[int, RateCallback] = {}
+        self.present: set[int] = set()
         self.is_calling = False
         self._after_transfer: list[Callable[..., Any]] = []
         self.is_seen = True
@@ -68,6 +70,8 @@ class CallbackHooks:
         module, self.is_calling = self._module, True
         try:
             for callback, hook in self.per_client[name]:
+                if id(callback) not in self.present:
+                    continue
                 run = partial(self.watched[id(callback)].run, hook) if id(callback) in self.watched else hook
                 with Patch(callback, "log", module.log):  # which collects the values of all clients
                     run(module.trainer, module, *outputs, part.batch, self._local.batch_idx)

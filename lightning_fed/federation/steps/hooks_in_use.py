@@ -7,8 +7,15 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, MixedPrecision, Precision, is_overridden
+from lightning_fed._lightning.patches import without_patches
 
 IN_A_STEP = ("on_before_zero_grad", "on_before_backward", "on_after_backward", "on_before_optimizer_step")
+CLIPPING = "configure_gradient_clipping", "clip_gradients"
+OF_MODULE = (*IN_A_STEP, "backward", "optimizer_zero_grad", "optimizer_step", *CLIPPING)
+OF_PRECISION = (
+    *("optimizer_step", "_wrap_closure", "_after_closure", "pre_backward", "backward", "post_backward"),
+    *("clip_gradients", "clip_grad_by_norm", "clip_grad_by_value", "main_params"),
+)
 START, END = OF_BATCHES = ("on_train_batch_start", "on_train_batch_end")
 TRANSFER = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 
@@ -40,23 +47,21 @@ def hooks_of_a_step(module: LightningModule, plugin: Precision) -> list[str]:
     If nobody does, Lightning's dispatch of a dozen empty hooks, which costs as much as a small model's step, is left
     out; the arithmetic is the same.
     """
-    clipping = "configure_gradient_clipping", "clip_gradients"
-    in_module = (*IN_A_STEP, "backward", "optimizer_zero_grad", "optimizer_step", *clipping)
-    in_precision = ("optimizer_step", "pre_backward", "backward", "post_backward", "clip_gradients")
     return [
         *overridden_in_callbacks(module, IN_A_STEP),
-        *(f"{type(module).__name__}.{hook}" for hook in in_module if is_in_use(hook, module)),
+        *(f"{type(module).__name__}.{hook}" for hook in OF_MODULE if is_in_use(hook, module)),
         *(f"{type(each).__name__}.zero_grad" for each in module.trainer.optimizers if has_own_zero_grad(each)),
         *(
             f"{type(plugin).__name__}.{hook}"
-            for hook in in_precision
-            if getattr(type(plugin), hook) not in (getattr(Precision, hook), getattr(MixedPrecision, hook))
+            for hook in OF_PRECISION
+            if hook in without_patches(plugin, vars(plugin))
+            or getattr(type(plugin), hook) not in (getattr(Precision, hook), getattr(MixedPrecision, hook))
         ),
     ]
 
 
 def has_own_zero_grad(optimizer: Any) -> bool:
-    return any("zero_grad" in vars(kind) for kind in type(optimizer).__mro__ if kind is not Optimizer)
+    return any("zero_grad" in vars(kind) for kind in (optimizer, *type(optimizer).__mro__) if kind is not Optimizer)
 
 
 def shows_batches(module: LightningModule) -> bool:

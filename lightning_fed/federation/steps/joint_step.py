@@ -25,6 +25,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
+from lightning_fed.federation.steps.hooks_in_use import OF_MODULE
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
@@ -88,10 +89,12 @@ class JointStep:
         return ClosureResult(closure_loss=None)
 
     def follow_callbacks(self) -> None:
-        """Choose how steps run for the Trainer's present callbacks, to which a hook may have added one."""
-        if self._callbacks == (callbacks := self._trainer.callbacks):  # type: ignore[attr-defined]
+        """Choose how steps run for the Trainer's present callbacks and assigned hooks, which a hook may change."""
+        callbacks: list[Any] = self._trainer.callbacks  # type: ignore[attr-defined]
+        present = [(each, vars(each).keys() & OF_MODULE) for each in (self.module, *callbacks)]
+        if self._callbacks == present:
             return
-        self._callbacks = [*callbacks]
+        self._callbacks, self.hooks.callbacks.present = present, {*map(id, callbacks)}
         self.local.find_hooks(callbacks)
         is_profiled = type(self._profiler) is not PassThroughProfiler
         self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled

@@ -14,12 +14,12 @@ from typing import Any
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patch, Patches, is_patched
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
-from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
+from lightning_fed.federation.steps.hooks_in_use import END, START, TRANSFER, is_in_use
 from lightning_fed.federation.steps.last_batches import ends_window
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.scheduler_update import SchedulerUpdate
@@ -75,6 +75,15 @@ class ModuleHooks:
             patches.wrap_hook(module, END, lambda *arguments: None)
         if "optimizer_step" in self._own:
             patches.wrap_hook(module, "optimizer_step", lambda hook, *arguments: self._step(*arguments))
+
+    def warn_of_late_hooks(self) -> None:
+        """Warn of a hook that was assigned to the module after :meth:`install`."""
+        for name in vars(self.module).keys() & (HOOKS if self.transfer.are_in_use else HOOKS + TRANSFER):
+            if not is_patched(self.module, name):
+                rank_zero_warn(
+                    f"{name} was assigned to the module during the fit, so it cannot run for each client. Assign it "
+                    "in __init__ or setup, and let it test when it applies."
+                )
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 

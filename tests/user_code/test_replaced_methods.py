@@ -1,0 +1,155 @@
+"""Code that replaces or bypasses a method which the strategy intercepts trains as it does in plain Lightning."""
+
+from functools import partial
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.plugins import Precision
+from torch.optim import SGD
+from torch.optim.lr_scheduler import ExponentialLR
+from torch.utils.data import DataLoader
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+DATA = torch.linspace(-1, 2, 5)[:, None]
+
+
+class Line(LightningModule):
+    options = dict
+
+    def __init__(self):
+        super().__init__()
+        self.weight, self.bias = (torch.nn.Parameter(torch.tensor([value])) for value in (0.5, -1.0))
+
+    def loss(self, x):
+        return (self.weight * x + self.bias - 1).square().mean()
+
+    def note(self, name, value):
+        self.log(name, value)
+
+    def training_step(self, x):
+        self.note("train", loss := self.loss(x))
+        return loss
+
+    def validation_step(self, x):
+        self.note("val", self.loss(x))
+
+    def configure_optimizers(self):
+        return SGD(self.parameters(), 0.1)
+
+    def shrink(self, *_):
+        self.bias.data.mul_(0.9)
+
+
+class KeepsLog(Line):
+    def __init__(self):
+        super().__init__()
+        self.note = partial(self.log, on_epoch=True)
+
+
+class AssignsLog(Line):
+    def __init__(self):
+        super().__init__()
+        self.log = partial(self.log, on_step=False, on_epoch=True)
+
+
+class OverridesLog(Line):
+    def log(self, name, value):
+        super().log(f"own_{name}", value, on_epoch=True)
+
+
+class AssignsHook(Line):
+    def on_train_epoch_end(self):
+        self.on_after_backward = self.shrink
+
+
+class Shrinks(Callback):
+    def on_train_batch_end(self, trainer, module, *_):
+        module.bias.data.mul_(0.9)
+
+
+class RemovesCallback(Line):
+    def options(self):
+        return {"callbacks": [Shrinks()]}
+
+    def on_train_epoch_end(self):
+        self.trainer.callbacks = [each for each in self.trainer.callbacks if not isinstance(each, Shrinks)]
+
+
+class ClipsMore(Precision):
+    def clip_grad_by_norm(self, optimizer, limit):
+        super().clip_grad_by_norm(optimizer, limit / 4)
+
+
+class HasPlugin(Line):
+    def options(self):
+        return {"plugins": [ClipsMore()], "gradient_clip_val": 1.0}
+
+
+class AssignsZeroGrad(Line):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        optimizer.zero_grad = lambda: self.shrink(SGD.zero_grad(optimizer))
+        return optimizer
+
+
+class WithoutClosure(SGD):
+    def step(self, repeats):
+        for _ in range(repeats):
+            super().step()
+
+
+class StepsByHand(Line):
+    automatic_optimization = False
+
+    def configure_optimizers(self):
+        scheduler = ExponentialLR(optimizer := WithoutClosure(self.parameters(), 0.1), 0.9)
+        scheduler.step = lambda: [ExponentialLR.step(scheduler) or scheduler.last_epoch for _ in range(2)][-1]
+        return [optimizer], [scheduler]
+
+    def training_step(self, x):
+        self.zero_grad()
+        self.manual_backward(self.loss(x))
+        self.optimizers(use_pl_optimizer=False).step(2)
+        self.log("position", float(self.lr_schedulers().step()))
+
+
+def fit(kind, strategy="auto", epochs=2, path=None):
+    module, loader = kind(), DataLoader(DATA, 2)
+    trainer = silent_trainer(strategy, max_epochs=epochs, **module.options())
+    trainer.fit(module, loader if strategy == "auto" else ClientLoaders([loader] * 2), loader, ckpt_path=path)
+    return trainer
+
+
+@pytest.mark.parametrize("options", [{}, {"clients_per_step": 2, "evaluate": "both"}], ids=["sequential", "vectorized"])
+@pytest.mark.parametrize(
+    "kind", [KeepsLog, AssignsLog, OverridesLog, AssignsHook, RemovesCallback, HasPlugin, AssignsZeroGrad, StepsByHand]
+)
+def test_identical_clients_equal_plain_lightning(kind, options):
+    expected, found = fit(kind), fit(kind, FedAvgStrategy(**options))
+    torch.testing.assert_close(found.lightning_module.state_dict(), expected.lightning_module.state_dict())
+    logged = {name: value for name, value in found.callback_metrics.items() if not name.startswith("fed/")}
+    torch.testing.assert_close({name.split("/")[0]: x for name, x in logged.items()}, expected.callback_metrics)
+
+
+@pytest.mark.parametrize("hook", ["on_train_batch_end", "on_after_batch_transfer"])
+def test_a_late_batch_hook_warns(hook):
+    class Late(Line):
+        def on_train_start(self):
+            setattr(self, hook, lambda batch, *_: batch)
+
+    with pytest.warns(UserWarning, match=f"{hook} was assigned"):
+        fit(Late, FedAvgStrategy(), 1)
+
+
+def test_resuming_warns_of_a_mode_that_an_end_hook_had_set(tmp_path):
+    class Freezes(Line):
+        def on_train_epoch_end(self):
+            self.eval()
+
+    fit(Freezes, FedAvgStrategy(), 1).save_checkpoint(path := tmp_path / "first.ckpt")
+    with pytest.warns(UserWarning, match="had changed .'training"):
+        fit(Freezes, FedAvgStrategy(), path=path)
