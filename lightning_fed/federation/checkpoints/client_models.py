@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
+from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoint
@@ -195,6 +196,17 @@ def warn_of_extra_state(model: SavedModel, own: Iterable[str]) -> None:
             return
 
 
+def warn_of_added_weights(model: SavedModel, entries: Mapping[str, Any]) -> None:
+    """``on_save_checkpoint`` was called for the global model only, but may save an average that each client has."""
+    shapes = {each.shape for each in model.values() if torch.is_tensor(each) and each.dim()}
+    for key in sorted(entries.keys() - {"hyper_parameters", "datamodule_hyper_parameters", "loops"}, key=str):
+        if any(torch.is_tensor(each) and each.shape in shapes for each in tree_leaves(entries[key])):
+            rank_zero_warn(
+                f"The exported checkpoint's {key!r} is that of the global model. If the module swaps it in, as with a "
+                "moving average, all exported clients predict alike. Keep it in buffers, with float_buffers='local'."
+            )
+
+
 def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *, weights_only: bool = True) -> None:
     """Save one client's model as an ordinary Lightning checkpoint, for ``load_from_checkpoint``.
 
@@ -222,6 +234,8 @@ def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *
         raise ValueError(f"path={str(path)!r} is a federated checkpoint, which would be lost. Choose another file.")
     model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
+    if models._own.get(index, ({}, 0))[0].keys() - model.keys():
+        warn_of_added_weights(model, kept)
     renamed = {name.replace(CHECKPOINT_WRAPPER, "") for name in models._keys} - {*models._keys.values()}
     weights = OrderedDict((key, value) for key, value in model.items() if key not in renamed)
     vars(weights).update({key: value for key, value in vars(model).items() if key == "_metadata"})

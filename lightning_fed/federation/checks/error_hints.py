@@ -21,8 +21,8 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
     if getattr(module, "_current_fx_name", None) == "on_train_epoch_end" and was_idle(federation):
         _augment_message(
             error,
-            pattern=".*(empty|by zero|at least one)",
-            new_message=f"{error}. This rank had no client in the last round, so lists that training_step fills are "
+            pattern=".*(empty|by zero|at least one|NoneType)",
+            new_message=f"{error}. This rank had no client in the last round, so what training_step fills is "
             "empty here. Check for that, or log with on_epoch=True, which covers all ranks.",
         )
     is_after_step = getattr(module, "_current_fx_name", None) in ("on_validation_batch_end", "on_test_batch_end")

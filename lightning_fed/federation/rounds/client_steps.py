@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.logs import ClientLogs, forked
 from lightning_fed.federation.clients.models import Model
@@ -45,6 +45,8 @@ class ClientSteps:
             suffix: of the loader's logged names.
         """
         output = None
+        if not self._logs and self.module.trainer.validating and self.module.trainer.state.fn == "fit":
+            self._warn_of_swap()
         with self._restored(clients[0]):
             for client in clients:
                 self.client = client
@@ -56,6 +58,15 @@ class ClientSteps:
                 together.take_step_of(self._logs[client], client)
             together.publish_step()
         return output
+
+    def _warn_of_swap(self) -> None:
+        federation = self.federation
+        if federation.has_bank and federation.consensus.is_shown and federation.bank.is_written():
+            rank_zero_warn(
+                "Validation has changed weights or buffers of the consensus model, as swapping in a moving average "
+                "does, but clients' models are scored without that change. Swap inside validation_step, or use "
+                "evaluate='consensus'."
+            )
 
     def run(self, client: int, step: partial[Any], suffix: str = "") -> None:
         """Run an additional step with a client's model."""

@@ -64,6 +64,11 @@ class FineTuningEffects:
             if logged and not self._has_warned:
                 patches.override(self._trainer, callback_metrics=property(callback_metrics))
             run_hooks()
+        if self._personal and (names := self._federation.consensus.weight_copies):
+            rank_zero_warn(
+                f"A client's personal and global model share {names[0]!r}, and the steps of both update it. If it is a "
+                "teacher or a moving average, keep it in persistent buffers, of which each model has its own."
+            )
         for name in sorted(logged & {*read, *(config.monitor for config in self._trainer.lr_scheduler_configs)}):
             self._warn(f"the training metric {name!r}, which a hook or a scheduler reads")
 
