@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
+from torchmetrics import Metric
+
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch, without_patches
 
@@ -14,10 +16,13 @@ from lightning_fed._lightning.patches import Patch, without_patches
 def redirected_logs(module: Any, log: Callable[..., None]) -> AbstractContextManager[None]:
     """Inside, whatever reaches the Trainer's results goes to ``log``, which has the signature of ``self.log``."""
     results = getattr(getattr(module, "_trainer", None), "_results", None)
-    return nullcontext() if results is None else Patch(results, "log", partial(pass_on, log))
+    return nullcontext() if results is None else Patch(results, "log", partial(pass_on, module, log, results.log))
 
 
-def pass_on(log: Callable[..., None], hook: str, name: str, value: Any, **options: Any) -> None:
+def pass_on(module: Any, log: Any, original: Any, hook: str, name: str, value: Any, **options: Any) -> None:
+    if isinstance(value, Metric) and all(value is not each for each in module.modules()):  # such as a callback's
+        original(hook, name, value, **options)
+        return
     del options["sync_dist_fn"], options["metric_attribute"]  # the latter may be relative to a nested module
     log(name, value, **options)
 

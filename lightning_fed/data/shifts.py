@@ -219,9 +219,8 @@ def rotated(angles: np.ndarray, index: int, sample: Any) -> Any:
     def turned(key: Any, value: Tensor) -> Tensor:
         if value.dim() == 2:
             return rotate(value[None], angle, InterpolationMode.NEAREST)[0]
-        is_mask = value.dtype in (torch.int64, torch.bool) or (
-            has_image and key not in (0, "image") and not is_image(value)
-        )
+        is_beside_image = has_image and key not in (0, "image")
+        is_mask = value.dtype in (torch.int64, torch.bool) or (is_beside_image and not is_image(value))
         blends = angle % 90 and not is_mask
         return rotate(value, angle, InterpolationMode.BILINEAR if blends else InterpolationMode.NEAREST)
 

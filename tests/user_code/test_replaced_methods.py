@@ -10,8 +10,9 @@ from lightning.pytorch.plugins import Precision
 from torch.optim import SGD
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader
+from torchmetrics import MeanMetric
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import FedAvgStrategy, SampleLevelPrivacy
 from lightning_fed.data import ClientLoaders
 
 DATA = torch.linspace(-1, 2, 5)[:, None]
@@ -79,6 +80,21 @@ class RemovesCallback(Line):
         self.trainer.callbacks = [each for each in self.trainer.callbacks if not isinstance(each, Shrinks)]
 
 
+class LogsGradients(Callback):
+    def __init__(self):
+        self.mean = MeanMetric()
+
+    def on_after_backward(self, trainer, module):
+        self.mean(module.bias.grad)
+        self.log("mean", self.mean, on_step=False, on_epoch=True, metric_attribute="mean", batch_size=1)
+        self.log("gradient", module.bias.grad, on_epoch=True)
+
+
+class HasMonitor(Line):
+    def options(self):
+        return {"callbacks": [LogsGradients()]}
+
+
 class ClipsMore(Precision):
     def clip_grad_by_norm(self, optimizer, limit):
         super().clip_grad_by_norm(optimizer, limit / 4)
@@ -125,9 +141,7 @@ def fit(kind, strategy="auto", epochs=2, path=None):
 
 
 @pytest.mark.parametrize("options", [{}, {"clients_per_step": 2, "evaluate": "both"}], ids=["sequential", "vectorized"])
-@pytest.mark.parametrize(
-    "kind", [KeepsLog, AssignsLog, OverridesLog, AssignsHook, RemovesCallback, HasPlugin, AssignsZeroGrad, StepsByHand]
-)
+@pytest.mark.parametrize("kind", Line.__subclasses__())
 def test_identical_clients_equal_plain_lightning(kind, options):
     expected, found = fit(kind), fit(kind, FedAvgStrategy(**options))
     torch.testing.assert_close(found.lightning_module.state_dict(), expected.lightning_module.state_dict())
@@ -153,3 +167,12 @@ def test_resuming_warns_of_a_mode_that_an_end_hook_had_set(tmp_path):
     fit(Freezes, FedAvgStrategy(), 1).save_checkpoint(path := tmp_path / "first.ckpt")
     with pytest.warns(UserWarning, match="had changed .'training"):
         fit(Freezes, FedAvgStrategy(), path=path)
+
+
+def test_a_stored_log_does_not_escape_sample_privacy():
+    privacy = SampleLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3)
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, sample_privacy=privacy), max_epochs=1)
+    module = Line()
+    module.note = module.log
+    trainer.fit(module, DataLoader(DATA.repeat(2, 1), 2))
+    assert trainer.global_step and "train" not in trainer.callback_metrics

@@ -66,7 +66,8 @@ class ManualSteps:
         return step(closure=closure)
 
     def _intercept(self, optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if "closure" in (names := argument_names(type(optimizer).step)):
+        names = argument_names(type(optimizer).step)
+        if "closure" in names or any(map(callable, (*args, *kwargs.values()))):  # corrections must follow a closure
             kwargs.update(zip(names[: len(args)], args, strict=True))
         elif "closure" not in kwargs:
             step = partial(after_closure, step, *args)
