@@ -119,23 +119,20 @@ class LiveFederation(Environment):
 
     # -------------------------------------------------------------------------------------------- for the main thread
 
-    def take(self, round: int, *, patience: float = math.inf) -> dict[int, Tensor] | None:
+    def take(self, round: int) -> dict[int, Tensor] | None:
         """Wait for clients of this rank to train in a round; the models from which they start.
 
         A client is named again until it has trained: who was told may have been a loader that Lightning has replaced.
-        None when the round is over (an aggregated model of the next one exists), or the fit, or after ``patience``.
+        None when the round is over (an aggregated model of the next one exists), interrupted, or the fit has ended.
         """
 
         def is_decided() -> bool:
-            is_over = self.progress > round or self._peers.is_stopped
+            is_over = self.progress > round or self._peers.is_stopped or round - 1 in self._peers.stops.interrupted
             return bool(self._tasks.get(round) or is_over or self._peers.stops.before_round(round - 1))
 
         self.give_sign()
-        deadline = self.network.clock() + patience
         with self.network.waiting() as report:
             while not self.events.wait_for(is_decided, 1.0):
-                if self.network.clock() > deadline:
-                    return None
                 report(self._working_on(round))
         with self.events.changed:
             for old in [number for number in self._tasks if number < min(round, self.progress)]:

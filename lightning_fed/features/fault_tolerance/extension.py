@@ -20,6 +20,7 @@ from lightning_fed.features.fault_tolerance.catching_up import (
     start_peers,
     state_at_start,
 )
+from lightning_fed.features.fault_tolerance.early_ends import EarlyEnds
 from lightning_fed.features.fault_tolerance.leaders_results import results_of, take_results
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.features.fault_tolerance.network.meetings import END_OF_ROUND
@@ -40,6 +41,7 @@ class FaultTolerance(Extension):
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         ranks, loop = self.federation.ranks, trainer.fit_loop.epoch_loop
+        self._early_ends = EarlyEnds(self.federation, trainer, patches)
         patches.wrap(loop, "_should_check_val_fx", self._is_validation_due)
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, EarlyStopping):
@@ -152,7 +154,7 @@ class FaultTolerance(Extension):
         return True
 
     def end_epoch(self, trainer: Trainer) -> None:
-        if self._with_peers(lambda peers: peers.is_stopped):
+        if self._with_peers(self._early_ends.must_follow):
             trainer.should_stop = True
 
     def end_training(self, trainer: Trainer) -> None:

@@ -87,25 +87,12 @@ class SharedData(FaultTolerance):
 
     def end_epoch(self, trainer: Trainer) -> None:
         super().end_epoch(trainer)
-        peers = self._exchange.peers
-        trainer.should_stop |= bool(peers.stops.before_epoch(trainer.current_epoch + 1))
-        if missing := peers.stops.before_round(self.federation.round - 1):
-            rank_zero_warn(
-                f"should_stop was set only on {peers.names(missing)}, whose clients the last round therefore lacks. "
-                "Use EarlyStopping, or a condition that holds on all ranks."
-            )
         self._logs.publish_epoch(self._gather)
         if names := self._consensus.weight_copies or [*self.federation.bank.own.frozen()]:
             rank_zero_warn(
                 f"With on_peer_loss='drop', the module shows the mean of {names[0]!r} over the leader's clients only. "
                 "To average over all, keep it in persistent buffers, or use EMAWeightAveraging."
             )
-
-    def end_training(self, trainer: Trainer) -> None:
-        peers = self._exchange.peers
-        if trainer.should_stop and not (peers.is_stopped or self.federation.ranks.is_global_zero):
-            peers.stops.announce(self.federation.round, trainer.current_epoch)
-        super().end_training(trainer)
 
     def _gather(self, logs: Logs) -> list[Logs]:
         changes = {f"{CHANGE}{name!r}": norm for name, norm in self._consensus.take_changes().items()}

@@ -51,7 +51,7 @@ def receive_tasks(strategy: FederatedStrategy, live: LiveFederation | None, roun
             strategy.peers.survivors.update_soon()
         else:  # somebody must validate the result
             strategy.peers.survivors.update()
-        return live.take(round + 1, patience=strategy.ping_timeout if _is_cut_short(strategy) else math.inf)
+        return live.take(round + 1)
 
     tasks = strategy.federation.ranks.site.of_first(take)
     if tasks is None:
@@ -63,13 +63,6 @@ def receive_tasks(strategy: FederatedStrategy, live: LiveFederation | None, roun
         if strategy.optimizer_state_policy == "reset":
             strategy.bank.training.reset_model(client)
     return sorted(tasks)
-
-
-def _is_cut_short(strategy: FederatedStrategy) -> bool:
-    """Whether ``max_steps`` ends the fit within the round that begins, whose end an idle rank would await in vain."""
-    trainer, sampler = strategy._connected_module.trainer, strategy.sampler
-    steps = sampler.work.optimizer_steps_per_round(max(sampler.sizes)) * len(trainer.optimizers)
-    return not strategy.federation.joint_index and 0 <= trainer.max_steps < trainer.global_step + steps
 
 
 def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: JointBatch) -> None:

@@ -374,7 +374,8 @@ class ElasticExchange(Exchange):
         step, self._evaluation = self._evaluation, (self._evaluation[0], self._evaluation[1] + 1)
         self.survivors.update()
         if not self.survivors.is_leader:
-            self.network.send(self.survivors.leader, {"kind": "sum", "step": step, **own.header}, own.tensors)
+            if not self.survivors.is_over:
+                self.network.send(self.survivors.leader, {"kind": "sum", "step": step, **own.header}, own.tensors)
             return []
         deadline = self.network.clock() + self.survivors.ping_timeout
         with self.events.changed:

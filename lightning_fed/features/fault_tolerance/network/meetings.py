@@ -153,9 +153,9 @@ class Meetings:
         return outcome
 
     def _skips(self, entry: Entry | None) -> bool:
-        """Whether a site is past this position, or at a meeting that this site has not come to."""
+        """Whether a site has ended its fit earlier, is past this position, or is at another meeting."""
         if entry is None or entry.position < self._mine.position:
-            return False
+            return entry is not None and entry.position[1] == END_OF_FIT
         return entry.position > self._mine.position or not entry.values.keys() <= self._mine.values.keys()
 
 

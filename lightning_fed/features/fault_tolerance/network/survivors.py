@@ -57,6 +57,8 @@ class Survivors:
 
     def update(self) -> None:
         """See whether the leader has changed or is silent, and take over if this rank is the next one."""
+        if self.is_over:
+            return
         self._obey(self._leading.compare_set(None, AT_FIRST))
         is_silent = not self.is_leader and not self.network.ping([self.leader], self.ping_timeout)
         if is_silent and self._has_ended:
