@@ -19,11 +19,13 @@ OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assi
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
 UNEQUAL_WRITES = "A hook or a validation step has written different"
-OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES
+GUESSED_STEPS = "training_step takes a varying number"
+OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES, GUESSED_STEPS
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
     "should_stop was set only",
+    GUESSED_STEPS,
     "epoch ",  # that has ended within a round
 )
 

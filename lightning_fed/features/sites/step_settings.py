@@ -6,6 +6,7 @@ from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.steps.idle_ranks import numbers_in
+from lightning_fed.federation.steps.idle_steps import has_unequal_work
 from lightning_fed.federation.steps.local_step import LocalStep
 
 SCHEDULED = {"lr", "momentum", "betas"}  # the numbers that torch's schedulers set
@@ -37,12 +38,7 @@ class StepSettings:
         return phase == old_phase and (bool(changed) or flags != old_flags)
 
     def end_batch(self) -> None:
-        if self._has_warned or not self._has_changed():
-            return
-        federation = self._local.federation
-        sampler = federation.sampler
-        lengths = {*map(sampler.work.batches_per_phase, sampler.sizes)}
-        if len(lengths) > 1 or len(federation.cohort) < federation.num_clients:
+        if not self._has_warned and self._has_changed() and has_unequal_work(self._local.federation):
             self._has_warned = True
             rank_zero_warn(
                 "Steps set the learning rate, another optimizer setting, requires_grad or a layer's mode, but sites "

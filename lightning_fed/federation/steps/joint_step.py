@@ -17,7 +17,6 @@ from lightning_fed._lightning import (
     LightningModule,
     PassThroughProfiler,
     WarningCache,
-    rank_zero_warn,
 )
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
@@ -55,9 +54,8 @@ class JointStep:
         self.phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
-        self._manual_steps = [1] * 4  # see `run_manual`
-        self._is_first_step, self._last_batches = True, LastBatches(self.local)
-        self._idle_ranks, self._seen_counts = None, set[int]()
+        self._last_batches = LastBatches(self.local)
+        self._idle_ranks = None
         if federation.ranks.site.world_size == federation.ranks.world_size > 1:
             from lightning_fed.federation.steps.idle_ranks import IdleRanks
 
@@ -288,16 +286,9 @@ class JointStep:
                 self.hooks.end(output, part)
             is_early = part.client in self._last_batches.early
             counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
-        self._manual_steps = counts[min(counts)] if counts else self._manual_steps
-        self._seen_counts.update(count[1] for count in counts.values())
-        if not (joint.parts or self._idle_ranks) and len(self._seen_counts) > 1 and self._trainer.world_size > 1:
-            rank_zero_warn(
-                "training_step takes a varying number of optimizer steps, which this site must guess while larger ones "
-                "go on, so its global_step and per-step schedulers can differ from theirs. Set local_steps."
-            )
-        self._inform_idle_ranks(joint)
+        self.manual.idle.follow(joint, counts[min(counts)] if counts else None)
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
-        for (owner, name), start, steps in zip(counters, starts, self._manual_steps):
+        for (owner, name), start, steps in zip(counters, starts, self.manual.idle.counts):
             owner[name] = start + steps
         self.local.part = None
         if joint.is_last_of_round:
@@ -309,16 +300,6 @@ class JointStep:
         """A module that steps past Lightning may advance any of these itself."""
         progress = self._trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
         return [(vars(progress.total), COUNTERS), (vars(progress.current), COUNTERS)]
-
-    def _inform_idle_ranks(self, joint: JointBatch) -> None:
-        """A rank without work in the fit's first step learns how a step advances optimizers and schedulers."""
-        federation, schedulers = self.federation, self.local.schedulers
-        if self._is_first_step and (joint.index or len(federation.cohort) < federation.num_clients):
-            answers = federation.ranks.gather_plain([self._manual_steps, schedulers.stepped()] if joint.parts else None)
-            if not joint.parts and any(answers):
-                self._manual_steps, stepped = next(filter(None, answers))
-                schedulers.follow(stepped)
-        self._is_first_step = False
 
     def _finish(self, joint: JointBatch) -> None:
         self.hooks.end_after_exchange()

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.optimizer_state import parameters_of
+from lightning_fed.federation.steps.idle_steps import IdleSteps
 from lightning_fed.federation.steps.local_step import LocalStep
 
 
@@ -20,6 +21,7 @@ class ManualSteps:
 
     def __init__(self, local: LocalStep) -> None:
         self.local, self.module, self.bank = local, local.module, local.bank
+        self.idle = IdleSteps(local)
 
     def intercepted(self) -> Patches:
         """A context for a client's hooks and its step."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
@@ -22,6 +23,7 @@ class StepCounter:
     def __init__(self, fit: Fit) -> None:
         self._fit, self._loop = fit, fit.joint_step.module.trainer.fit_loop.epoch_loop
         self._last = 0  # the index of the largest client's last minibatch
+        self._counted: dict[str, Any] | None = None  # manual steps up to that minibatch
 
     def install(self) -> None:
         patches, loop = self._fit.patches, self._loop
@@ -69,9 +71,16 @@ class StepCounter:
             update(interval, update_plateau_schedulers)
 
     def _run_manual(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """A step without work usually repeats the counts and scheduler steps of the previous one."""
-        step, federation = self._fit.joint_step, self._fit.federation
-        if federation.position.joint_batch.parts or self._loop.batch_idx <= self._last:
+        """Likewise. A step without work would repeat the scheduler steps of the previous one."""
+        loop, schedulers = self._loop, self._fit.joint_step.local.schedulers
+        if loop.batch_idx < self._last:
             return run(*args, **kwargs)
-        with Patch(step, "_manual_steps", []), Patch(step.local.schedulers, "_last", {False: [], True: []}):
-            return run(*args, **kwargs)
+        steps = loop.manual_optimization.optim_step_progress
+        before, is_counted = steps.state_dict(), loop.batch_idx == self._last
+        is_padding = not (is_counted or self._fit.federation.position.joint_batch.parts)
+        with Patch(schedulers, "_last", {False: [], True: []}) if is_padding else nullcontext():
+            outputs = run(*args, **kwargs)
+        if is_counted:
+            self._counted = steps.state_dict()
+        steps.load_state_dict((self._counted or before) if loop.batch_progress.is_last_batch else before)
+        return outputs

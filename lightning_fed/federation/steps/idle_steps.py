@@ -1,0 +1,51 @@
+"""Under manual optimization, a rank without work assumes that the others step as its own last client did."""
+
+from __future__ import annotations
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.local_step import LocalStep
+
+
+class IdleSteps:
+    """Ranks in one process group correct this after each step. Sites and fault-tolerant ranks cannot, and warn.
+
+    Attributes:
+        counts: by how much a joint step advances each of Lightning's counters of optimizer steps.
+    """
+
+    def __init__(self, local: LocalStep) -> None:
+        self._local, self.counts = local, [len(local.module.trainer.optimizers)] * 4
+        self._seen: set[int] = set()  # increments of `global_step`
+        self._is_first, self._is_informed, self._has_guessed = True, False, False
+
+    def follow(self, joint: JointBatch, counts: list[int] | None) -> None:
+        """The clients of this rank have taken a joint step; ``counts`` is None if it had none."""
+        federation, schedulers, ranks = self._local.federation, self._local.schedulers, self._local.federation.ranks
+        if self._is_first and (joint.index or len(federation.cohort) < federation.num_clients):
+            answers = ranks.gather_plain(counts and [counts, schedulers.stepped()])
+            if counts is None and any(answers):
+                counts, stepped = next(filter(None, answers))
+                schedulers.follow(stepped)
+        has_missed_schedulers = self._has_guessed and not self._is_informed and schedulers.stepped()
+        self._is_first, self.counts = False, counts or self.counts
+        self._is_informed |= counts is not None
+        self._has_guessed |= not self._is_informed
+        self._seen.add(self.counts[1])
+        is_wrong = has_missed_schedulers or len(self._seen) > 1
+        if is_wrong and self._local.module.trainer.world_size > ranks.site.world_size and has_unequal_work(federation):
+            rank_zero_warn(
+                "training_step takes a varying number of optimizer steps, or steps schedulers before every site has "
+                "trained. An idle site must guess them, so its global_step and per-step schedulers can differ from the "
+                "others'. Use automatic optimization, or set local_steps and train all clients in every round."
+            )
+
+
+def has_unequal_work(federation: Federation) -> bool:
+    """Whether some clients take fewer steps than others in the round of the present joint step."""
+    if len(federation.cohort) < federation.num_clients:
+        return True
+    sampler, joint = federation.sampler, federation.position.joint_batch
+    turns = sampler.turns_in(joint.round)[joint.phase].tolist()
+    return len({*map(sampler.work.batches_per_phase, sampler.sizes, turns)}) > 1
