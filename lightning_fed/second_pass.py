@@ -23,7 +23,7 @@ from lightning_fed._lightning import (
     isolate_rng,
     rank_zero_warn,
 )
-from lightning_fed._lightning.direct_logs import redirected_logs
+from lightning_fed._lightning.direct_logs import LoggingBy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
@@ -109,11 +109,9 @@ def unlogged(module: LightningModule) -> AbstractContextManager[None]:
     return logging_by(module, uncompiled_ignore_log() if is_compiled else ignore_log)
 
 
-@contextmanager
-def logging_by(module: LightningModule, log: Callable[..., None]) -> Iterator[None]:
+def logging_by(module: LightningModule, log: Callable[..., None]) -> AbstractContextManager[None]:
     """``self.log`` is another function inside."""
-    with Patch(module, "log", log), redirected_logs(module, log):
-        yield
+    return LoggingBy(module, log)
 
 
 @contextmanager

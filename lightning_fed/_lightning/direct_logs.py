@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any
 
 from torchmetrics import Metric
@@ -13,10 +12,33 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch, without_patches
 
 
-def redirected_logs(module: Any, log: Callable[..., None]) -> AbstractContextManager[None]:
-    """Inside, whatever reaches the Trainer's results goes to ``log``, which has the signature of ``self.log``."""
-    results = getattr(getattr(module, "_trainer", None), "_results", None)
-    return nullcontext() if results is None else Patch(results, "log", partial(pass_on, module, log, results.log))
+class LoggingBy:
+    """A reusable context in which a module's logs go to ``log``, which has the signature of ``self.log``.
+
+    Args:
+        module: the user's.
+        log: replaces ``self.log``.
+        runs_override: the module's own ``log`` runs first, as in Lightning.
+        direct: gets Lightning's own method and the arguments of each call that bypasses ``self.log``.
+    """
+
+    def __init__(self, module: Any, log: Any, *, runs_override: bool = False, direct: Any = None) -> None:
+        self._module, self._log, self._runs_override = module, log, runs_override
+        self._direct = direct or partial(pass_on, module, log)
+
+    def __enter__(self) -> None:
+        module, log = self._module, self._log
+        self._patches = [Patch(module, "log", log)]
+        if self._runs_override and overrides_log(module):
+            self._patches = [Patch(LightningModule, "log", partialmethod(log_of, module, log, LightningModule.log))]
+        if (results := getattr(getattr(module, "_trainer", None), "_results", None)) is not None:
+            self._patches.append(Patch(results, "log", partial(self._direct, results.log)))
+        for patch in self._patches:
+            patch.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        for patch in self._patches:
+            patch.__exit__()
 
 
 def pass_on(module: Any, log: Any, original: Any, hook: str, name: str, value: Any, **options: Any) -> None:

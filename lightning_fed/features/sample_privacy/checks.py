@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import warnings
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -120,3 +121,13 @@ def check_layers(module: LightningModule, trained: Iterable[nn.Parameter]) -> No
             ),
             (not known >= {*map(id, own)}, f"{it}, which a callback trains without noise", "Remove the callback"),
         )
+
+
+def log_with_warning(log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
+    """For a log that bypasses ``self.log``. It is not discarded, because programs may read or monitor it."""
+    warnings.warn(
+        f"{name!r} is logged in {hook} through super().log, a stored self.log or a callback. It has no noise, so "
+        "epsilon does not cover it. If it depends on training data, remove it, or call self.log, which is ignored.",
+        stacklevel=1,
+    )
+    log(hook, name, *args, **kwargs | {"batch_size": kwargs["batch_size"] or 1})  # Lightning has no minibatch

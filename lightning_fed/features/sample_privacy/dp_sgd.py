@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_zero_info, rank_zero_warn
+from lightning_fed._lightning.direct_logs import LoggingBy
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
@@ -28,6 +29,7 @@ from lightning_fed.features.sample_privacy.checks import (
     check_rules,
     check_strategy,
     check_trainer,
+    log_with_warning,
     reject,
 )
 from lightning_fed.features.sample_privacy.gradients import SampleGradients, Step, run_for_side_effects
@@ -57,7 +59,7 @@ from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, h
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Usage, tensors_in
-from lightning_fed.second_pass import transferred, unlogged, untraced
+from lightning_fed.second_pass import ignore_log, transferred, untraced
 
 CHECKPOINT = "budget-exhausted.ckpt"
 TRIED_CLIENTS = 3  # of a rank, on whose samples the step is tried; one alone may have a single class
@@ -406,7 +408,7 @@ class DPSGD(Extension):
             rank_zero_info(f"The privacy budget is exhausted. Saved {path}")
 
     def _end_epoch(self, module: LightningModule, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with unlogged(module):  # it usually logs what the steps have collected
+        with LoggingBy(module, ignore_log, direct=log_with_warning):  # it usually logs what the steps have collected
             result = hook(*args, **kwargs)
         if self._has_nonfinite:
             warnings.warn(

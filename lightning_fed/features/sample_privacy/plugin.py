@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, cast
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn
+from lightning_fed.features.sample_privacy.checks import log_with_warning
 from lightning_fed.features.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
@@ -51,7 +52,7 @@ class PrivateLocalStep(LocalStep):
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         super().__init__(federation, module)
         self._seed = mechanism_of(federation).seed
-        self.logs.mute()
+        self.logs.mute(direct=log_with_warning)
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
         return partial(mechanism_of(self.federation).training_step, part, super()._step_of(part, step))

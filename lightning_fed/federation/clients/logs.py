@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial, partialmethod
+from functools import partial
 from itertools import product
 from numbers import Number
 from operator import attrgetter
@@ -22,7 +22,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, extract_batch_size, rank_zero_warn
-from lightning_fed._lightning.direct_logs import log_of, overrides_log, plain_log, redirected_logs
+from lightning_fed._lightning.direct_logs import LoggingBy, plain_log
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
@@ -166,10 +166,11 @@ class ClientLogs:
         compiled = getattr(self.module, "_compiler_ctx", None) is not None
         self._caught: Callable[..., None] = torch.compiler.disable(self.log) if compiled else self.log
         self.ignored = torch.compiler.disable(ignore_log) if compiled else ignore_log
+        self._direct: Callable[..., None] | None = None
 
-    def mute(self) -> None:
-        """Discard what steps log from now on."""
-        self._caught = self.ignored
+    def mute(self, *, direct: Callable[..., None] | None = None) -> None:
+        """Discard what steps log from now on; ``direct`` is that of ``LoggingBy``."""
+        self._caught, self._direct = self.ignored, direct
 
     def capture(
         self, batch: Any, suffix: str = "", clients: Sequence[int] = (), *, is_padding: bool = False
@@ -187,17 +188,11 @@ class ClientLogs:
         return self
 
     def __enter__(self) -> None:
-        self._patch = Patch(self.module, "log", self._caught)
-        if overrides_log(self.module) and self._caught is not self.ignored:  # the override runs, as in Lightning
-            self._patch = Patch(
-                LightningModule, "log", partialmethod(log_of, self.module, self._caught, LightningModule.log)
-            )
-        self._direct = redirected_logs(self.module, self._caught)
+        is_muted = self._caught is self.ignored
+        self._patch = LoggingBy(self.module, self._caught, runs_override=not is_muted, direct=self._direct)
         self._patch.__enter__()
-        self._direct.__enter__()
 
     def __exit__(self, *error: object) -> None:
-        self._direct.__exit__(None, None, None)
         self._patch.__exit__()
         self._batch, self._clients = None, ()
 
