@@ -66,6 +66,28 @@ def test_a_rank_that_stops_alone_ends_the_fit(strategy, tmp_path):
     assert epochs == 2 and weights == of_other and any("set only on rank 1" in text for text in said)
 
 
+@pytest.mark.parametrize(
+    ("program", "words"),
+    [
+        ({"stops_itself": "on_rank_1", "max_epochs": 50}, "set only on site 1"),
+        (MODEST | {"stops_itself": True, "min_steps": 7}, "ended within round 2"),
+        ({"per_client": "work", "decays_in_step": True}, "Steps set the learning rate"),
+        ({"per_client": "work", "two_optimizers": "together", "critic": True}, "must guess"),
+        (MODEST | {"scheduler": "warm_up", "two_optimizers": "together"}, "must guess"),
+    ],
+)
+def test_sites_that_cannot_follow_each_other_end_with_a_warning(program, words, tmp_path):
+    sites = {"strategy": "fedavg", "clients": 2, "devices": 2, "data": "loaders", "sites": True, "on_peer_loss": "drop"}
+    with ElasticRanks(2, stopped_fit, sites | program, tmp_path) as ranks:
+        (epochs, weights, said), (_, of_other, by_other) = map(ranks.results().__getitem__, range(2))
+    assert epochs <= 3 and weights == of_other and any(words in text for text in said + by_other)
+
+
+def test_manual_steps_of_modest_reach_max_steps_after_the_aggregation(worker):
+    verdicts = worker.check(MODEST | {"two_optimizers": "together", "max_steps": 12}, ["tolerant_sites"])
+    assert verdicts["tolerant_sites"].outcome == "right", verdicts
+
+
 def stopped_fit(program, folder):
     run = fit(program, records=False, folder=folder)
     return len(run.lengths), run.weights["net.head.weight"].tolist(), run.warnings

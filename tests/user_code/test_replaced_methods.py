@@ -6,6 +6,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.plugins import Precision
 from torch.optim import SGD
 from torch.optim.lr_scheduler import ExponentialLR
@@ -14,6 +15,7 @@ from torchmetrics import MeanMetric
 
 from lightning_fed import FedAvgStrategy, SampleLevelPrivacy
 from lightning_fed.data import ClientLoaders
+from lightning_fed.second_pass import unlogged
 
 DATA = torch.linspace(-1, 2, 5)[:, None]
 
@@ -112,6 +114,17 @@ class AssignsZeroGrad(Line):
         return optimizer
 
 
+class KeepsGroup(Line):
+    def configure_optimizers(self):
+        self.group = {"params": [*self.parameters()], "weight_decay": 0.1}
+        optimizer = SGD([self.group], 0.1)
+        return [optimizer], [{"scheduler": ExponentialLR(optimizer, 0.9), "interval": "step"}]
+
+    def training_step(self, x):
+        self.group["lr"] *= 0.9
+        return super().training_step(x)
+
+
 class WithoutClosure(SGD):
     def step(self, repeats):
         for _ in range(repeats):
@@ -169,10 +182,70 @@ def test_resuming_warns_of_a_mode_that_an_end_hook_had_set(tmp_path):
         fit(Freezes, FedAvgStrategy(), path=path)
 
 
-def test_a_stored_log_does_not_escape_sample_privacy():
-    privacy = SampleLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3)
-    trainer = silent_trainer(FedAvgStrategy(num_clients=2, sample_privacy=privacy), max_epochs=1)
-    module = Line()
-    module.note = module.log
-    trainer.fit(module, DataLoader(DATA.repeat(2, 1), 2))
-    assert trainer.global_step and "train" not in trainer.callback_metrics
+@pytest.mark.parametrize("kind", [KeepsLog, HasMonitor])
+def test_a_log_that_escapes_sample_privacy_warns(kind):
+    privacy, module = SampleLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3), kind()
+    name = "train" if kind is KeepsLog else "mean"
+    callbacks = [*module.options().get("callbacks", []), EarlyStopping(name)]
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, sample_privacy=privacy), max_epochs=1, callbacks=callbacks)
+    with pytest.warns(UserWarning, match=f"'{name}' is logged .* epsilon does not cover it"):
+        trainer.fit(module, DataLoader(DATA.repeat(8, 1), 10))
+
+
+def test_a_context_without_logs_can_be_used_again():
+    class Quiet(Line):
+        def on_fit_start(self):
+            self.quiet = unlogged(self)
+
+        def note(self, name, value):
+            with self.quiet:
+                self.log(name, value)
+
+    assert not fit(Quiet).callback_metrics
+
+
+def test_a_kept_optimizer_state_warns():
+    class KeepsState(Line):
+        def on_fit_start(self):
+            self.moments = self.trainer.optimizers[0].state
+
+    with pytest.warns(UserWarning, match="'moments' holds an optimizer's state"):
+        fit(KeepsState, FedAvgStrategy(), 1)
+
+
+@pytest.mark.parametrize("hook", ["on_train_batch_start", "on_after_backward", "on_train_batch_end"])
+def test_a_clipping_limit_that_each_client_scales_warns(hook):
+    def scale(self, *_):
+        self.trainer.gradient_clip_val *= 0.9
+
+    with pytest.warns(UserWarning, match="gradient_clip_val, which they share"):
+        fit(type("Scales", (Line,), {hook: scale, "options": lambda _: {"gradient_clip_val": 1.0}}), FedAvgStrategy())
+
+
+@pytest.mark.parametrize(("key", "kind"), [("weight_decay", float), ("lr", torch.as_tensor)])
+def test_a_setting_that_an_end_hook_derives_from_its_minibatch_warns(key, kind):
+    class Adapts(Line):
+        def on_train_batch_end(self, outputs, x, index):
+            self.trainer.optimizers[0].param_groups[0][key] = kind(x.abs().mean() / 10)
+
+    with pytest.warns(UserWarning, match="other optimizer settings for different clients"):
+        silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(Adapts(), DataLoader(DATA[:4]))
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("calls_closure", [False, True])
+def test_a_step_that_ignores_its_closure_warns_of_missing_corrections(calls_closure, is_wrapped, recwarn):
+    class Plain(SGD):
+        def step(self, closure=None):
+            super().step(closure if calls_closure else None)
+
+    class Steps(StepsByHand):
+        def configure_optimizers(self):
+            return Plain(self.parameters(), 0.1)
+
+        def training_step(self, x):
+            self.manual_backward(self.loss(x))
+            self.optimizers(use_pl_optimizer=is_wrapped).step()
+
+    fit(Steps, FedAvgStrategy(mu=0.1), 1)
+    assert any("could not correct" in str(each.message) for each in recwarn) != calls_closure

@@ -92,6 +92,15 @@ def warn_of_late_buffers(federation: Federation) -> None:
             return
 
 
+def warn_of_kept_state(federation: Federation) -> None:
+    bank = federation.bank
+    for name in (name for name, value in vars(bank.module).items() if bank.training.is_replaced(value)):
+        rank_zero_warn(
+            f"The attribute {name!r} holds an optimizer's state from before training, but each client gets another "
+            "one. Read optimizer.state where you use it."
+        )
+
+
 def warn_of_stale_averages(federation: Federation) -> None:
     """Warn if the module shows the mean of moving averages of which some have had far fewer updates."""
     names, sampler = federation.consensus.weight_copies, federation.sampler

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import replace
+from itertools import chain
 from types import MethodType
 from typing import Any
 
@@ -59,7 +60,9 @@ class ObjectGraph:
         self._aliases: dict[str, str] = {}  # the first path to an object, by each later one
         self._submodules: list[dict[str, Any]] = []
         self._queue: deque[tuple[Place, str, Any, int]] = deque()
-        self._callbacks = {*map(id, getattr(getattr(module, "_trainer", None), "callbacks", ()))}
+        trainer = getattr(module, "_trainer", None)
+        groups = [each.param_groups for each in getattr(trainer, "optimizers", ())]
+        self._of_trainer = {*map(id, chain(getattr(trainer, "callbacks", ()), groups, *groups))}
         self._add_module("", module, parts, None)
         while self._queue:
             self._add(*self._queue.popleft())
@@ -123,7 +126,7 @@ class ObjectGraph:
             self._aliases[path] = self.paths[id(value)]
         elif depth > MAX_DEPTH:
             return
-        elif id(value) in self._callbacks and not isinstance(value, nn.Module):
+        elif id(value) in self._of_trainer and not isinstance(value, nn.Module):
             self._claim(path, value)
         elif isinstance(value, nn.Module):
             self._add_module(path, value, None, Link(holder, value))

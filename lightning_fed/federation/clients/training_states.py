@@ -129,6 +129,10 @@ class TrainingStates:
                 if {*numbers} == {None} and not any(of_callbacks):  # it starts anew, from its own weights
                     del of_clients[client]
 
+    def is_replaced(self, state: object) -> bool:
+        """Whether this was an optimizer's ``state`` before the clients got theirs."""
+        return any(state is initial for initial in self._initial_states)
+
     def share_groups(self) -> None:
         """Let wrappers share their groups again, as their ``load_state_dict`` would; ``BaseFinetuning`` parts them."""
         for outer, inner in self._wrappers:

@@ -10,6 +10,7 @@ from typing import Any
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.steps.idle_steps import IdleSteps
@@ -65,7 +66,14 @@ class ManualSteps:
 
     def take_step(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any) -> Any:
         """Step an optimizer with a closure that also corrects the gradients."""
-        return step(closure=closure)
+        loss, federation = step(closure=closure), self.local.federation
+        is_uncorrected = optimizer not in (self.local.stepped or ())
+        if is_uncorrected and any(each.corrects for each in (*federation.rules, federation.algorithm)):
+            rank_zero_warn(
+                f"{type(optimizer).__name__}.step has not called its `closure` argument, so the strategy could not "
+                "correct the gradients, as with a proximal term. Call it before the update, unless it is None."
+            )
+        return loss
 
     def _intercept(self, optimizer: Optimizer, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         names = argument_names(type(optimizer).step)

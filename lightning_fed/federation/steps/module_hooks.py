@@ -9,6 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from numbers import Real
 from typing import Any
 
 from torch import Tensor
@@ -48,6 +49,7 @@ class ModuleHooks:
         self._arguments: tuple[Any, ...] = ()
         self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after this step's updates; () for none
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
+        self._clip_limits: dict[str, set[float]] = {}  # that the clients of this step have after a hook
         self.is_stepping = self.are_bypassed = False
 
     @property
@@ -143,6 +145,7 @@ class ModuleHooks:
                 "steps, without that hook. If it converts inputs or labels, use on_after_batch_transfer."
             )
         local.follow_changes()
+        self._note_clip_limit(START)
         return ends_epoch
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
@@ -155,7 +158,8 @@ class ModuleHooks:
     def end(self, outputs: Any, part: ClientBatch) -> None:
         """A client has taken its step, before it communicates; or its optimizer awaits the exchange of gradients."""
         if (applied := self.local.applied_rates) is not None:
-            self._note_rates("optimizer_step" if self.module.automatic_optimization else "training_step", applied)
+            hook = "optimizer_step" if self.module.automatic_optimization else "training_step"
+            self._note_rates(hook, applied, self.local.rates())
             self.local.applied_rates = None
         waits = self.local.gradient_step is not None and (part.steps_optimizer or self.local.bank.one_model)
         if self.local.sees_ends and waits:
@@ -164,19 +168,29 @@ class ModuleHooks:
             self.call_end(outputs, part)
         if self.local.sees_ends or self.local.hooks_in_use:
             self.local.flags.end_turn()
+        self._note_clip_limit(END)
+
+    def _note_clip_limit(self, hook: str) -> None:
+        if isinstance(limit := self.module.trainer.gradient_clip_val, float):
+            self._clip_limits.setdefault(hook, set()).add(limit)
 
     def call_end(self, outputs: Any, part: ClientBatch) -> None:
         with self.named(END), self._counted(part), self.schedulers.shown():
             as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
-            before = self.local.rates()
+            before = self._settings()
             self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
             if END in self._own:
                 self._own[END](outputs, part.batch, self.local.batch_idx)
-            self._note_rates(END, before)
+            self._note_rates(END, before, self._settings())
 
-    def _note_rates(self, hook: str, before: tuple[float, ...]) -> None:
+    def _settings(self) -> tuple[float, ...]:
+        """The numbers in the parameter groups that clients share, unless reading one would wait for a GPU."""
+        values = (group[key] for group, keys in self.local.bank.training.entries.hyperparameters() for key in keys)
+        scalars = (x for x in values if isinstance(x, Real) or (isinstance(x, Tensor) and x.is_cpu and not x.dim()))
+        return tuple(map(float, scalars))
+
+    def _note_rates(self, hook: str, before: tuple[float, ...], after: tuple[float, ...]) -> None:
         if not self.schedulers.ends_early():  # else the client's changes are undone
-            after = self.local.rates()
             self._rates_of_hooks.setdefault(hook, set()).add(after if after != before else ())
 
     def end_after_exchange(self) -> None:
@@ -238,14 +252,21 @@ class ModuleHooks:
             self._own["optimizer_step"](*self._arguments, closure)
 
     def end_step(self) -> None:
-        """Warn if the clients of this joint step have set different rates for the next one."""
+        """Warn if the clients of this joint step have set different rates or clipping limits for the next one."""
         for hook in (hook for hook, rates in self._rates_of_hooks.items() if len(rates) > 1):
             warnings.warn(
-                f"{hook} sets different learning rates for different clients after their update, but all clients of a "
-                "rank take their next step at the last one's. Set the rate in on_train_batch_start.",
+                f"{hook} sets different learning rates or other optimizer settings for different clients after their "
+                "update, but all clients of a rank take their next step with the last one's. Set them in "
+                "on_train_batch_start.",
                 stacklevel=1,
             )
-        self._rates_of_hooks.clear()
+        if any(len(limits) > 1 for limits in self._clip_limits.values()):
+            warnings.warn(
+                "The clients of a step set different values of trainer.gradient_clip_val, which they share. If it "
+                "depends on an earlier step, keep it in the module, and clip in configure_gradient_clipping.",
+                stacklevel=1,
+            )
+        self._rates_of_hooks, self._clip_limits = {}, {}
 
 
 def unless_joint(before_transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:

@@ -17,6 +17,7 @@ from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, U
 from lightning_fed.federation.checkpoints.unfinished_epoch import count_epoch_as_begun
 from lightning_fed.federation.checks.runtime_checks import (
     agree_on_monitors,
+    warn_of_kept_state,
     warn_of_late_buffers,
     warn_of_stale_averages,
     warn_of_unequal_counts,
@@ -217,6 +218,7 @@ class Companion(EngineCallback):
         warn_of_unequal_counts(federation)
         warn_of_unset_buffers(federation)
         warn_of_late_buffers(federation)
+        warn_of_kept_state(federation)
         warn_of_stale_averages(federation)
         warn_of_unequal_replicas(federation)
         federation.position.begin_epoch(federation.round)
