@@ -20,8 +20,8 @@ class PeerConsensus(Consensus):
     def _reduce(self, function: Callable[[Tensor, Exchange], Tensor], rows: Tensor) -> Tensor:
         return self.federation.ranks.site.of_first(partial(super()._reduce, function, rows)).to(rows.device)
 
-    def counters(self) -> Tensor:
-        return self.federation.bank.counters_of(self.federation.exchange.clients.start).clone()
+    def _first_client(self) -> int:
+        return self.federation.exchange.clients.start
 
     def _squared_distances(self, rows: Tensor) -> np.ndarray:
         return squared_distances_to(self.federation.bank.consensus[0][: rows.shape[1]].to(rows), rows)

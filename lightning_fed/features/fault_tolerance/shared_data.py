@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from itertools import chain
 from math import isclose
 from typing import Any, cast
 
@@ -42,7 +43,7 @@ class SharedData(FaultTolerance):
             )
 
     def start_training(self, local: LocalStep, stack: ExitStack) -> None:
-        self._logs = local.logs
+        self._local, self._applied = local, self.federation.position.applied_rates
         self._consensus.watch_hooks()
 
     @property
@@ -76,6 +77,16 @@ class SharedData(FaultTolerance):
                 if bound is not None:
                     self.federation.bank.bind_client(bound)
 
+    def start_round(self) -> None:
+        self._applied = self.federation.position.applied_rates
+
+    def _first_rates(self) -> dict[str, float]:
+        """Those of the round's first update, if code after an earlier one can have set them while a rank was idle."""
+        if not (self._local.hooks_in_use or self._local.sees_ends or not self._local.module.automatic_optimization):
+            return {}
+        rates = chain.from_iterable(self._applied.state().get(0, ()))
+        return {f"the learning rate with which group {number} began a round": x for number, x in enumerate(rates)}
+
     def end_batch(self) -> None:
         if self._trainer.fit_loop.epoch_loop.batch_idx == 0 and self._is_current():
             rates = enumerate(rates_of(self.federation.bank))
@@ -87,7 +98,7 @@ class SharedData(FaultTolerance):
 
     def end_epoch(self, trainer: Trainer) -> None:
         super().end_epoch(trainer)
-        self._logs.publish_epoch(self._gather)
+        self._local.logs.publish_epoch(self._gather)
         if names := self._consensus.weight_copies or [*self.federation.bank.own.frozen()]:
             rank_zero_warn(
                 f"With on_peer_loss='drop', the module shows the mean of {names[0]!r} over the leader's clients only. "
@@ -96,6 +107,7 @@ class SharedData(FaultTolerance):
 
     def _gather(self, logs: Logs) -> list[Logs]:
         changes = {f"{CHANGE}{name!r}": norm for name, norm in self._consensus.take_changes().items()}
+        changes |= self._first_rates()
         exchange, common, self._common = self._exchange, self._common and self._common | changes, {}
         mine = EpochReport(self._trainer.current_epoch, logs, {} if exchange.peers.has_returned else common)
         reports = exchange.peers.reports.gather(mine, exchange.synchronous_ranks())

@@ -106,8 +106,8 @@ class Consensus:
 
     def counters(self) -> Tensor:
         """Its integer buffers: client 0's, or where these are zero or untrained, of the first that has counted."""
-        federation, bank = self.federation, self.federation.bank
-        counters = bank.counters_of(0) if 0 in bank.clients else torch.zeros_like(bank.consensus[2])
+        federation, bank, first = self.federation, self.federation.bank, self._first_client()
+        counters = bank.counters_of(first) if first in bank.clients else torch.zeros_like(bank.consensus[2])
         counters = federation.exchange.sum(counters.clone()) if len(counters) else counters
         ends = zip(bank.counter_layers, accumulate(layer.size for layer in bank.counter_layers))
         spans = [slice(end - layer.size, end) for layer, end in ends if "num_batches_tracked" not in layer.name]
@@ -116,12 +116,16 @@ class Consensus:
         trained = {*(federation.turns.nonzero()[0].tolist() or range(federation.num_clients))}
         among = trained.union(bank.present if federation.joint_index else ())
         # Else an idle client's flag would make a layer initialize itself again, and a hook's reset would not show.
-        if spans := [at for at in spans if not counters[at].any() or (len(counters[at]) == 1 and 0 not in trained)]:
+        if spans := [at for at in spans if not counters[at].any() or (len(counters[at]) == 1 and first not in trained)]:
             mine = [bank.first_counts(span, among) for span in spans]
             for span, of_ranks in zip(spans, zip(*federation.ranks.gather_plain(mine))):
                 if any(of_ranks):
                     counters[span] = counters.new_tensor(next(filter(any, of_ranks), 0))
         return counters
+
+    def _first_client(self) -> int:
+        """Of those that this rank's collective calls reach."""
+        return 0
 
     def means_of_frozen(self) -> dict[str, Tensor]:
         """Of a momentum teacher or another average of the weights, over the clients that have one."""
