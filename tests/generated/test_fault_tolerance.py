@@ -85,8 +85,15 @@ def test_sites_that_cannot_follow_each_other_end_with_a_warning(program, words, 
     assert epochs <= 3 and weights == of_other and any(words in text for text in said + by_other)
 
 
-def test_manual_steps_of_modest_reach_max_steps_after_the_aggregation(worker):
-    verdicts = worker.check(MODEST | {"two_optimizers": "together", "max_steps": 12}, ["tolerant_sites"])
+@pytest.mark.parametrize(
+    "program",
+    [
+        {"two_optimizers": "together", "max_steps": 12},
+        {"optimizer": "adamw", "scheduler": "sequential", "decays_at_last_batch": True, "uses_next_rate": True},
+    ],
+)
+def test_the_last_minibatch_of_modest_ends_its_round_as_in_a_simulation(worker, program):
+    verdicts = worker.check(MODEST | program, ["tolerant_sites"])
     assert verdicts["tolerant_sites"].outcome == "right", verdicts
 
 

@@ -63,13 +63,15 @@ class Sites(Extension):
 
     def start_training(self, local: LocalStep, stack: ExitStack) -> None:
         self._step_logs, self._step_settings = local.logs, StepSettings(local)
+        optimization = local.module.trainer.fit_loop.epoch_loop.automatic_optimization
+        stack.enter_context(Patches()).wrap(optimization, "run", self._step_settings.run_step)
 
     def start_round(self) -> None:
         self._step_settings.record()
 
     def end_batch(self) -> None:
         self._has_trained |= bool(self.federation.position.joint_batch.parts)
-        self._step_settings.end_batch()
+        self._step_settings.compare()
 
     def end_epoch(self, trainer: Trainer) -> None:
         """Log what the steps of all sites have logged."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
@@ -34,10 +35,23 @@ class StepSettings:
         phase, counts, numbers, flags = self._before
         changed = {key for (number, key), value in numbers.items() if old_numbers.get((number, key)) != value}
         if counts != old_counts:
-            changed = changed - SCHEDULED if self._local.schedulers.are_of_torch() else set()
+            changed = changed - self._scheduled() if self._local.schedulers.are_of_torch() else set()
         return phase == old_phase and (bool(changed) or flags != old_flags)
 
-    def end_batch(self) -> None:
+    def _scheduled(self) -> set[str]:
+        """The keys that torch's schedulers explain: not the rate, if it is no longer one that they have set."""
+        states = [each for each, _ in self._local.schedulers.attributes() if each.keys() >= {"_last_lr", "optimizer"}]
+        known = {float(rate or 0) for each in states for rate in each["_last_lr"]}
+        rates = {float(group["lr"] or 0) for each in states for group in each["optimizer"].param_groups}
+        return SCHEDULED if rates <= known else SCHEDULED - {"lr"}
+
+    def run_step(self, run: Callable[..., Any], *args: Any) -> Any:
+        """Compare before Lightning's schedulers too, whose update would hide a step's own change of the rate."""
+        outputs = run(*args)
+        self.compare()
+        return outputs
+
+    def compare(self) -> None:
         if not self._has_warned and self._has_changed() and has_unequal_work(self._local.federation):
             self._has_warned = True
             rank_zero_warn(

@@ -29,12 +29,16 @@ class StepCounter:
         patches, loop = self._fit.patches, self._loop
         patches.wrap(loop, "on_run_start", self._start_epoch)
         if self._fit.joint_step.module.automatic_optimization:
-            patches.wrap(loop, ENDS_WINDOW, lambda ends_window: ends_window() and loop.batch_idx < self._last)
+            patches.wrap(loop, ENDS_WINDOW, self._before_last)
+            patches.wrap(self._fit.joint_step.hooks.schedulers, "ends_early", self._before_last)
             patches.wrap(loop.automatic_optimization, "run", self._run_automatic)
             patches.wrap(loop, "update_lr_schedulers", self._update_schedulers)
         else:
             patches.wrap(self._fit.joint_step, "run_manual", self._run_manual)
         self._warn_of_callbacks()
+
+    def _before_last(self, condition: Callable[[], bool]) -> bool:
+        return condition() and self._loop.batch_idx < self._last
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
         self._last = self._fit.federation.sampler.max_steps_per_epoch - 1
