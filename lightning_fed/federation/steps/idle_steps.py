@@ -33,8 +33,8 @@ class IdleSteps:
         self._is_informed |= counts is not None
         self._has_guessed |= not self._is_informed
         self._seen.add(self.counts[1])
-        is_wrong = has_missed_schedulers or len(self._seen) > 1
-        if is_wrong and self._local.module.trainer.world_size > ranks.site.world_size and has_unequal_work(federation):
+        is_uncertain = (has_missed_schedulers or len(self._seen) > 1) and ranks.world_size > ranks.site.world_size
+        if is_uncertain and (counts is None or self._has_guessed or has_unequal_work(federation)):
             rank_zero_warn(
                 "training_step takes a varying number of optimizer steps, or steps schedulers before every site has "
                 "trained. An idle site must guess them, so its global_step and per-step schedulers can differ from the "

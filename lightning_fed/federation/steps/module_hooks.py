@@ -187,7 +187,7 @@ class ModuleHooks:
         """The numbers in the parameter groups that clients share, unless reading one would wait for a GPU."""
         values = (group[key] for group, keys in self.local.bank.training.entries.hyperparameters() for key in keys)
         scalars = (x for x in values if isinstance(x, Real) or (isinstance(x, Tensor) and x.is_cpu and not x.dim()))
-        return tuple(map(float, scalars))
+        return tuple(x.item() if isinstance(x, Tensor) else float(x) for x in scalars)
 
     def _note_rates(self, hook: str, before: tuple[float, ...], after: tuple[float, ...]) -> None:
         if not self.schedulers.ends_early():  # else the client's changes are undone

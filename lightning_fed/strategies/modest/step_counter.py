@@ -77,14 +77,20 @@ class StepCounter:
     def _run_manual(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Likewise. A step without work would repeat the scheduler steps of the previous one."""
         loop, schedulers = self._loop, self._fit.joint_step.local.schedulers
-        if loop.batch_idx < self._last:
+        steps, is_last = loop.manual_optimization.optim_step_progress, loop.batch_idx == self._last
+        if loop.batch_idx < self._last or (self._fit.federation.position.joint_batch.parts and not is_last):
+            self._count_last_step()  # before a late task, whose steps may alternate by global_step
             return run(*args, **kwargs)
-        steps = loop.manual_optimization.optim_step_progress
-        before, is_counted = steps.state_dict(), loop.batch_idx == self._last
-        is_padding = not (is_counted or self._fit.federation.position.joint_batch.parts)
-        with Patch(schedulers, "_last", {False: [], True: []}) if is_padding else nullcontext():
+        before = steps.state_dict()
+        with nullcontext() if is_last else Patch(schedulers, "_last", {False: [], True: []}):
             outputs = run(*args, **kwargs)
-        if is_counted:
-            self._counted = steps.state_dict()
-        steps.load_state_dict((self._counted or before) if loop.batch_progress.is_last_batch else before)
+        self._counted = steps.state_dict() if is_last else self._counted
+        steps.load_state_dict(before)
+        if loop.batch_progress.is_last_batch:
+            self._count_last_step()
         return outputs
+
+    def _count_last_step(self) -> None:
+        counted, self._counted = self._counted, None
+        if counted is not None:
+            self._loop.manual_optimization.optim_step_progress.load_state_dict(counted)
