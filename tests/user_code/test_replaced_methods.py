@@ -228,7 +228,7 @@ def test_a_setting_that_an_end_hook_derives_from_its_minibatch_warns(key, kind):
         def on_train_batch_end(self, outputs, x, index):
             self.trainer.optimizers[0].param_groups[0][key] = kind(x.abs().mean() / 10)
 
-    with pytest.warns(UserWarning, match="other optimizer settings for different clients"):
+    with pytest.warns(UserWarning, match="other optimizer settings"):
         silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(Adapts(), DataLoader(DATA[:4]))
 
 

@@ -255,9 +255,9 @@ class ModuleHooks:
         """Warn if the clients of this joint step have set different rates or clipping limits for the next one."""
         for hook in (hook for hook, rates in self._rates_of_hooks.items() if len(rates) > 1):
             warnings.warn(
-                f"{hook} sets different learning rates or other optimizer settings for different clients after their "
-                "update, but all clients of a rank take their next step with the last one's. Set them in "
-                "on_train_batch_start.",
+                f"{hook} sets different learning rates for different clients after their update, but all clients of a "
+                "rank take their next step at the last one's. Set the rate in on_train_batch_start. The same holds "
+                "for other optimizer settings, such as weight decay.",
                 stacklevel=1,
             )
         if any(len(limits) > 1 for limits in self._clip_limits.values()):
