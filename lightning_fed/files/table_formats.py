@@ -181,6 +181,13 @@ def read_parquet(path: Path, where: str) -> Table:
         table = pyarrow.parquet.read_table(path, use_threads=False)
     except (pa.ArrowException, OSError):
         raise ValueError(f"{where} cannot be read as Parquet. Check that the file is complete.") from None
+    for name, _, value in (folder.name.partition("=") for folder in sorted(path.rglob("*=0?*"))):
+        if value.isdigit() and name in table.column_names and int(value) in table[name].unique().to_pylist():
+            rank_zero_warn(
+                f"{where}: the partition {name}={value} is read as the number {int(value)}. To keep it as text, pass "
+                f"{str(path / '**' / '*.parquet')!r}."
+            )
+            break
     return as_table(table.select([name for name in table.column_names if not name.startswith("__index_level_")]), where)
 
 

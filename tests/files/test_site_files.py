@@ -62,6 +62,13 @@ def test_a_partitioned_parquet_folder():
         assert_is_the_table(source)
 
 
+def test_a_partition_that_loses_leading_zeros_warns():
+    FIRST.to_parquet("rows.parquet", partition_cols=["site"])
+    with pytest.warns(UserWarning, match="site=007 is read as the number 7"):
+        as_table("rows.parquet", "rows")
+    assert ClientDataModule("rows.parquet/**/*.parquet", client_column="site").train_dataset.client_ids == ["007"]
+
+
 @pytest.mark.parametrize("name", ["t.csv.gz", "t.csv.bz2", "t.csv.xz", "t.zip", "t.xlsx", "t.parquet"])
 def test_compressed_formats(name, monkeypatch):
     save = {"t.xlsx": "to_excel", "t.parquet": "to_parquet"}.get(name, "to_csv")
