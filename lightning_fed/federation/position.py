@@ -27,6 +27,7 @@ class Position:
     epoch_start: int = 0  # the first round of the current epoch
     first_round: int = 0  # a rank that has received the state of a later round skips those before it
     previous_step: list[int] | None = None  # the round and index of the last completed joint step
+    typical_step: dict[str, Any] = field(default_factory=dict, init=False)  # what a step without clients repeats
     is_resized: bool = False  # the clients or their numbers of minibatches have changed during the run
 
     joint_batch: JointBatch = field(default_factory=lambda: JointBatch(0, 0, False, []))  # the newest one

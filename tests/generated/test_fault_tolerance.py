@@ -3,8 +3,11 @@
 import pytest
 import torch
 from elastic_ranks import ElasticRanks
+from federations import silent_trainer
+from lightning.pytorch.demos.boring_classes import BoringModel
 from torch.testing import assert_close
 
+from lightning_fed import FedAvgStrategy
 from lightning_fed.features.fault_tolerance.network.contents import Contents
 from tests.generated.fits import fit
 
@@ -122,3 +125,27 @@ def test_gossip_saves_the_mean_of_all_ranks_within_a_round(tmp_path):
     with ElasticRanks(2, saved_within_a_round, tmp_path / "two", {"devices": 2, "on_peer_loss": "drop"}) as ranks:
         paths = ranks.results()[0], saved_within_a_round(tmp_path / "one", {})
     assert_close(*(torch.load(path)["state_dict"] for path in paths))
+
+
+def count_manual_steps(alternates, folder):
+    class TwoOptimizers(BoringModel):
+        automatic_optimization = False
+
+        def training_step(self, batch, batch_idx):
+            self.manual_backward(self.step(batch))
+            for optimizer in [self.optimizers()[batch_idx % 2]] if alternates else self.optimizers():
+                optimizer.step()
+
+        def configure_optimizers(self):
+            return [torch.optim.SGD([each], 1e-3) for each in self.parameters()]
+
+    strategy = FedAvgStrategy(num_clients=2, data="own", on_peer_loss="drop", cohort_size=1, seed=0)
+    trainer = silent_trainer(strategy, devices=2, max_epochs=6, limit_val_batches=0, default_root_dir=folder)
+    trainer.fit(TwoOptimizers(), torch.utils.data.DataLoader(torch.ones(4, 32)))
+    return trainer.global_step
+
+
+@pytest.mark.parametrize(("alternates", "steps"), [(True, 24), (False, 48)])
+def test_a_site_that_begins_idle_ends_at_the_same_global_step(alternates, steps, tmp_path):
+    with ElasticRanks(2, count_manual_steps, alternates, tmp_path) as ranks:
+        assert ranks.results() == {0: steps, 1: steps}

@@ -77,6 +77,7 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     federation.position.go_to(saved.header["round"], saved.header["joint_index"], rates)
     federation.position.begin_epoch(saved.epoch_start(rounds_per_epoch=1))  # until the training data are known
     federation.position.previous_step = saved.header.get("previous_step")
+    federation.position.typical_step = {**saved.header.get("typical_step", {})}
     bank.training.model = saved.header.get("model", MAIN)
     federation.turns[:] = saved.header["turns"]
     federation.data.legacy_data_order = saved.header.get("legacy_data_order", False)

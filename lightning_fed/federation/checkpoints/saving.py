@@ -292,6 +292,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "round": federation.round,
         "joint_index": federation.joint_index,
         "previous_step": federation.position.previous_step,
+        "typical_step": {**federation.position.typical_step},
         "applied_rates": federation.position.applied_rates.state(),
         "epoch_start": federation.epoch_start,
         "turns": federation.turns.tolist(),

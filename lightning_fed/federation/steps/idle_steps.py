@@ -9,37 +9,37 @@ from lightning_fed.federation.steps.local_step import LocalStep
 
 
 class IdleSteps:
-    """Ranks in one process group correct this after each step. Sites and fault-tolerant ranks cannot, and warn.
-
-    Attributes:
-        counts: by how much a joint step advances each of Lightning's counters of optimizer steps.
-    """
+    """Ranks in one process group correct this after each step. Sites and fault-tolerant ranks cannot, and warn."""
 
     def __init__(self, local: LocalStep) -> None:
-        self._local, self.counts = local, [len(local.module.trainer.optimizers)] * 4
+        self._local, self._typical = local, local.federation.position.typical_step
+        self._corrects = local.federation.ranks.is_elastic  # else a guess was of a step that no rank took
         self._seen: set[int] = set()  # increments of `global_step`
-        self._is_first, self._is_informed, self._has_guessed = True, False, False
+        self._is_first, self._guesses = True, 0  # joint steps before this rank knew of any client's
 
-    def follow(self, joint: JointBatch, counts: list[int] | None) -> None:
-        """The clients of this rank have taken a joint step; ``counts`` is None if it had none."""
+    def follow(self, joint: JointBatch, counts: list[int] | None) -> list[int]:
+        """By how much a joint step advances Lightning's counters; ``counts`` are a client's, if this rank had one."""
         federation, schedulers, ranks = self._local.federation, self._local.schedulers, self._local.federation.ranks
         if self._is_first and (joint.index or len(federation.cohort) < federation.num_clients):
             answers = ranks.gather_plain(counts and [counts, schedulers.stepped()])
             if counts is None and any(answers):
                 counts, stepped = next(filter(None, answers))
                 schedulers.follow(stepped)
-        has_missed_schedulers = self._has_guessed and not self._is_informed and schedulers.stepped()
-        self._is_first, self.counts = False, counts or self.counts
-        self._is_informed |= counts is not None
-        self._has_guessed |= not self._is_informed
-        self._seen.add(self.counts[1])
+        self._is_first, missed = False, 0
+        if counts is not None:
+            missed, self._typical["counts"] = 0 if "counts" in self._typical else self._guesses, counts
+        self._guesses += "counts" not in self._typical
+        typical = self._typical.get("counts", [1] * 4)
+        self._seen.add(typical[1])
+        has_missed_schedulers = missed and schedulers.stepped()
         is_uncertain = (has_missed_schedulers or len(self._seen) > 1) and ranks.world_size > ranks.site.world_size
-        if is_uncertain and (counts is None or self._has_guessed or has_unequal_work(federation)):
+        if is_uncertain and (counts is None or self._guesses or has_unequal_work(federation)):
             rank_zero_warn(
                 "training_step takes a varying number of optimizer steps, or steps schedulers before every site has "
                 "trained. An idle site must guess them, so its global_step and per-step schedulers can differ from the "
                 "others'. Use automatic optimization, or set local_steps and train all clients in every round."
             )
+        return [count + self._corrects * missed * (count - 1) for count in typical]
 
 
 def has_unequal_work(federation: Federation) -> bool:

@@ -221,6 +221,7 @@ class JointStep:
                     self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]
                     self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)
+                self.hooks.note_clip_limit()
             if gradient_step is not None:
                 gradient_step.row.end_turn()
         return outcomes
@@ -286,9 +287,9 @@ class JointStep:
                 self.hooks.end(output, part)
             is_early = part.client in self._last_batches.early
             counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
-        self.manual.idle.follow(joint, counts[min(counts)] if counts else None)
+        increments = self.manual.idle.follow(joint, counts[min(counts)] if counts else None)
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
-        for (owner, name), start, steps in zip(counters, starts, self.manual.idle.counts):
+        for (owner, name), start, steps in zip(counters, starts, increments):
             owner[name] = start + steps
         self.local.part = None
         if joint.is_last_of_round:

@@ -145,7 +145,7 @@ class ModuleHooks:
                 "steps, without that hook. If it converts inputs or labels, use on_after_batch_transfer."
             )
         local.follow_changes()
-        self._note_clip_limit(START)
+        self.note_clip_limit(START)
         return ends_epoch
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
@@ -168,9 +168,9 @@ class ModuleHooks:
             self.call_end(outputs, part)
         if self.local.sees_ends or self.local.hooks_in_use:
             self.local.flags.end_turn()
-        self._note_clip_limit(END)
+        self.note_clip_limit()
 
-    def _note_clip_limit(self, hook: str) -> None:
+    def note_clip_limit(self, hook: str = END) -> None:
         if isinstance(limit := self.module.trainer.gradient_clip_val, float):
             self._clip_limits.setdefault(hook, set()).add(limit)
 

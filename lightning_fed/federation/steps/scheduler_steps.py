@@ -63,8 +63,11 @@ class SchedulerSteps:
 
     def begin_step(self, federation: Federation, joint: JointBatch) -> None:
         """Count the clients of all ranks that take this step, if they advance the schedule."""
-        if joint.index == 0 or not self._has_begun:
+        if (is_first := not self._has_begun) or joint.index == 0:
             self._begin_round()
+        if is_first:
+            self._typical = federation.position.typical_step
+            self.follow([number for number in self._typical.get("schedulers", ()) if number < len(self._schedulers)])
         for optimizer in () if joint.parts else self._bank.training.optimizers:
             vars(optimizer)["_opt_called"] = True  # by other ranks; else a scheduler would warn of the order
         if federation.policy.schedule_by == "client_steps":
@@ -178,6 +181,8 @@ class SchedulerSteps:
                     self._take(step)
         elif is_typical:
             self._last[ends_window or has_updated] = self._settled + self._asked
+            if (ends_window or has_updated) and (self._last[True] or "schedulers" in self._typical):
+                self._typical["schedulers"] = self.stepped()
         self._has_updated = not ends_window and (has_updated or self._has_updated)
         self._settled, self._asked, self._client, self._metrics = [], [], None, {}
 
