@@ -1,6 +1,6 @@
 """Code that replaces or bypasses a method which the strategy intercepts trains as it does in plain Lightning."""
 
-from functools import partial
+from functools import cached_property, partial
 
 import pytest
 import torch
@@ -51,6 +51,12 @@ class KeepsLog(Line):
     def __init__(self):
         super().__init__()
         self.note = partial(self.log, on_epoch=True)
+
+
+class KeepsLogOfStep(Line):
+    @cached_property
+    def note(self):
+        return partial(self.log, on_epoch=True)
 
 
 class AssignsLog(Line):
@@ -249,3 +255,13 @@ def test_a_step_that_ignores_its_closure_warns_of_missing_corrections(calls_clos
 
     fit(Steps, FedAvgStrategy(mu=0.1), 1)
     assert any("could not correct" in str(each.message) for each in recwarn) != calls_closure
+
+
+def test_a_step_that_scales_the_clipping_limit_warns():
+    class Scales(Line):
+        def training_step(self, x):
+            self.trainer.gradient_clip_val = 0.9 * (self.trainer.gradient_clip_val or 1.0)
+            return super().training_step(x)
+
+    with pytest.warns(UserWarning, match="different values of trainer.gradient_clip_val"):
+        fit(Scales, FedAvgStrategy(), 1)

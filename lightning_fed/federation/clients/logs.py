@@ -164,7 +164,8 @@ class ClientLogs:
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
         compiled = getattr(self.module, "_compiler_ctx", None) is not None
-        self._caught: Callable[..., None] = torch.compiler.disable(self.log) if compiled else self.log
+        self._caught: Callable[..., None] = torch.compiler.disable(self._log_now) if compiled else self._log_now
+        self._is_catching = False
         self.ignored = torch.compiler.disable(ignore_log) if compiled else ignore_log
         self._direct: Callable[..., None] | None = None
 
@@ -191,10 +192,15 @@ class ClientLogs:
         is_muted = self._caught is self.ignored
         self._patch = LoggingBy(self.module, self._caught, runs_override=not is_muted, direct=self._direct)
         self._patch.__enter__()
+        self._is_catching = True
 
     def __exit__(self, *error: object) -> None:
         self._patch.__exit__()
-        self._batch, self._clients = None, ()
+        self._batch, self._clients, self._is_catching = None, (), False
+
+    def _log_now(self, *args: Any, **kwargs: Any) -> None:
+        """A step may store its ``self.log``, which another hook then calls."""
+        self.log(*args, **kwargs) if self._is_catching else LightningModule.log(self.module, *args, **kwargs)
 
     def log(
         self,
