@@ -95,6 +95,10 @@ class Fit:
         self.patches.set(federation, "agree_on_rows", self.growing_rows.agree)
         self.patches.hide_from_copies(trainer.precision_plugin)
         self.patches.wrap(trainer.precision_plugin, "_after_closure", local.after_closure)
+        if trainer.gradient_clip_algorithm == "value":
+            from lightning_fed.federation.steps.frozen_steps import clip_if_any
+
+            self.patches.wrap(trainer.precision_plugin, "clip_grad_by_value", clip_if_any)
 
     def _follow_changes(self) -> None:
         """User code has run, and a step is about to use what it has changed."""

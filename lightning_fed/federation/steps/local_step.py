@@ -263,6 +263,10 @@ class LocalStep:
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
+        if self.module.automatic_optimization and not any(each.requires_grad for each in self.bank.parameters):
+            from lightning_fed.federation.steps.frozen_steps import allow_backward
+
+            allow_backward(output)
         if self.hooks_in_use or self.sees_ends:
             self.flags.after_forward()
         return output
