@@ -15,7 +15,7 @@ from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
 
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
-OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
+OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data", "A gradient hook"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
 UNEQUAL_WRITES = "A hook or a validation step has written different"
@@ -116,7 +116,8 @@ class RankChecks:
             for own, expected in zip(run.validations, simulated.validations, strict=True):
                 # Each site scores its own teacher, and draws for its own minibatches.
                 of_site = (name for name in own.metrics if name.startswith(("val_averaged", "val_noise")))
-                compare_metrics(without(own.metrics, *of_site), expected.metrics, 1e-5, own.place)
+                with unless_warned(run, "Each site evaluates the global model with"):
+                    compare_metrics(without(own.metrics, *of_site), expected.metrics, 1e-5, own.place)
 
     def masked(self):
         """Secure aggregation changes only the rounding of three sites' result."""
@@ -126,6 +127,8 @@ class RankChecks:
             runs, usual = fit_in_new_processes(p | {"secure_aggregation": True}), fit_in_new_processes(p)
         except Refused as refusal:
             raise Skipped("it is refused", *refusal.args) from refusal
+        if "rate_by_loss" in p and any(UNEQUAL_WEIGHTS in text for text in runs[0].warnings):
+            raise Skipped("the fit has warned that its ranks drift apart")
         for run, expected in zip(runs, usual):
             run.bytes = expected.bytes
             self.same_as(expected, run, 1e-5)

@@ -711,6 +711,12 @@ PROGRAMS = {
     ),
     "SAM and a parameter outside the optimizer": ("alone", {"strategy": "fedavg", "sam": "callback", "unheld": True}),
     "the same in a graph": ("traced", {"strategy": "dfedsam", "unheld": True}),
+    "manual schedulers in steps that only pad a private round": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 57, "local_epochs": 2, "two_optimizers": "together", "scheduler": "cosine"}
+        | {"save": "step", "save_at": 5, "privacy": "poisson", "cohort_size": 2},
+    ),
+    "clipping by value without gradients": ("runs", {"strategy": "fedetf", "clip": "value", "drops_gradients": True}),
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),
     "the same under pairwise gossip": ("runs", {"strategy": "ad-psgd", "causal_mask": True}),
@@ -1030,3 +1036,26 @@ def test_the_state_of_a_deeply_wrapped_stream_is_noticed():
 def test_a_split_sampler_counts_its_passes_after_the_last_index(in_tmp_path):
     steps = fit({"strategy": "fedavg", "sampler": "rotating"}).steps
     assert steps[1, 0, "3"].x[3:].equal(steps[0, 0, "3"].x[:5])  # the last three samples now come first
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("check", "program", "words"),
+    [
+        ("sharded", {"strategy": "fedavg", "hooks_gradients": True}, "A gradient hook"),
+        ("sites", {"strategy": "fedrep", "evaluate": "both"}, "Each site evaluates"),
+        ("masked", {"strategy": "fednova", "unequal": 13, "rate_by_loss": True}, "ranks drift apart"),
+    ],
+)
+def test_a_difference_on_several_ranks_gets_a_warning(worker, check, program, words):
+    verdict = worker.check(program, [check])[check]
+    assert verdict.outcome == "skipped" and words in verdict.kind, verdict
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [{}, {"scales_gradients": True}, {"clients_per_step": 2}, {"sam": "callback"}])
+def test_freezing_all_that_the_strategy_trains_keeps_the_weights_and_warns(options, in_tmp_path):
+    program = {"strategy": "fedpeft", "freezes": True, "argument": ["trains", "*hidden*"], **options}
+    run = fit(program, records=False)
+    assert_close(run.weights, fit(program | {"max_epochs": 1}, records=False).weights)
+    assert any("so its steps update none" in text for text in run.warnings)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -73,6 +74,7 @@ class ShardChecks:
     def after_backward(self) -> None:
         """Note which parameters have gradients."""
         self._trace = hash((self._trace, *(parameter.grad is None for parameter in self._parameters.values())))
+        warn_of_lost_hooks([name for name, parameter in self._parameters.items() if parameter._backward_hooks])
 
     def start_round(self) -> None:
         """Remember the parameters that are not trained."""
@@ -102,3 +104,12 @@ class ShardChecks:
                     f"{name!r} has requires_grad=False, but training has changed it, and sharded clients keep only "
                     f"trainable parameters apart. Register it as a buffer, {OR_WHOLE}."
                 )
+
+
+def warn_of_lost_hooks(names: Sequence[str]) -> None:
+    if names:
+        warnings.warn(
+            f"A gradient hook on {names[0]!r} is never called, because FSDP backpropagates into a gathered copy. "
+            f"Change the gradient in on_before_optimizer_step, {OR_WHOLE}.",
+            stacklevel=1,
+        )

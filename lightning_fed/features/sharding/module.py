@@ -21,7 +21,7 @@ from lightning_fed._lightning import (
     WeightAveraging,
 )
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.features.sharding.checks import OR_WHOLE, ShardChecks
+from lightning_fed.features.sharding.checks import OR_WHOLE, ShardChecks, warn_of_lost_hooks
 from lightning_fed.features.sharding.shards import Sharding, StepRoot, sharding_of
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.parameters import trainable_parameters
@@ -100,6 +100,8 @@ def sharded_in_blocks(module: LightningModule, sharding: Sharding) -> Iterator[N
     """Afterwards the module is an ordinary one again, unless the run has failed."""
     trainer, forward = module.trainer, module.forward
     originals = dict(module.named_parameters())
+    if trainer.training:
+        warn_of_lost_hooks([n for n, p in originals.items() if p._backward_hooks or p._post_accumulate_grad_hooks])
     parts = [
         (part, type(part), {key: copy.copy(vars(part)[key]) for key in ("_parameters", *HOOKS.split())})
         for part in module.modules()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
@@ -64,6 +65,13 @@ class SiteEvaluation(Evaluation):
             self.sites.end_loader({name: entry for name, entry in entries if suffix_of(name) in ("", self._suffix)})
 
     def publish(self) -> None:
+        federation = self.federation
+        is_personalized = federation.has_bank and federation.bank.num_shared < federation.bank.rows.width
+        if is_personalized and federation.policy.evaluate in ("consensus", "both") and any(federation.ranks.site_of):
+            rank_zero_warn(
+                "Each site evaluates the global model with its own personal parameters, while a simulation uses the "
+                "mean of all clients'. For comparable scores, set evaluate='personal'."
+            )
         self._record_metrics()
         super().publish()
 

@@ -117,7 +117,7 @@ def warn_of_stale_averages(federation: Federation) -> None:
 
 
 def warn_of_unequal_replicas(federation: Federation) -> None:
-    """Warn if ranks that exchange only gradients no longer hold the same model; a collective call."""
+    """Warn if ranks that each compute the same model no longer agree; a collective call."""
     ranks, rows = federation.ranks, federation.bank.rows
     if federation.bank.one_model and ranks.world_size > 1 and federation.sharding.size == 1:
         norms = ranks.gather_plain(float(rows.matrix[0].norm(dtype=torch.float64)))
@@ -135,6 +135,13 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
                 "The ranks' weights differ within a client, because they exchange only gradients and a step has "
                 "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
                 "client, or set ranks_per_client=1."
+            )
+    if (method := federation.single_step_required_by) and ranks.world_size > 1 and federation.sharding.size == 1:
+        shared = federation.bank.consensus[0][: federation.bank.num_shared]
+        if max(norms := ranks.gather_plain(float(shared.norm(dtype=torch.float64)))) - min(norms) > 1e-7 * max(norms):
+            rank_zero_warn(
+                f"The ranks' weights differ after the aggregation. {method} assumes that all clients use the rank's "
+                "own learning rates and momentum. Use the same ones on all ranks and sites."
             )
 
 
