@@ -716,6 +716,14 @@ PROGRAMS = {
         {"strategy": "fedavg", "unequal": 57, "local_epochs": 2, "two_optimizers": "together", "scheduler": "cosine"}
         | {"save": "step", "save_at": 5, "privacy": "poisson", "cohort_size": 2},
     ),
+    **{
+        f"SAM repeats an uneven window under synchronized BatchNorm, {check}": (
+            check,
+            {"strategy": "dfedsam", "unequal": 46, "accumulate_grad_batches": 3}
+            | {"batchnorm": True, "sync_batchnorm": True},
+        )
+        for check in ("replicas", "sharded")
+    },
     "clipping by value without gradients": ("runs", {"strategy": "fedetf", "clip": "value", "drops_gradients": True}),
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),

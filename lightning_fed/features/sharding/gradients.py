@@ -80,9 +80,9 @@ class ShardedLocalStep(LocalStep):
         sharding_of(self.federation).checks.compares = self.bank.own.compares_all
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
-        return partial(self._gathering, part.weight, super()._step_of(part, step))  # SAM repeats earlier parts
+        return partial(self._gathering, super()._step_of(part, step))
 
-    def _gathering(self, weight: float, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _gathering(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         output = self.federation.sharding.run(partial(step, *args, **kwargs))
         if self.module.automatic_optimization:
             if output is None:
@@ -91,7 +91,7 @@ class ShardedLocalStep(LocalStep):
                     "training_step. To leave out one rank's minibatch, multiply its loss by 0.",
                     stacklevel=1,
                 )
-            weigh_loss(output, weight, sharding_of(self.federation))
+            weigh_loss(output, self.passes.weight, sharding_of(self.federation))
         return output
 
     def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
@@ -105,6 +105,6 @@ class ShardedBackward(Backward):
         super().__init__(federation, module)
         self.has_replicas = False  # FSDP averages the gradients
 
-    def _finish(self, weight: float | None = None) -> None:
-        super()._finish(weight)
+    def _finish(self) -> None:
+        super()._finish()
         sharding_of(self._federation).checks.after_backward()

@@ -46,6 +46,7 @@ class Backward:
         is_plain: nothing follows a backward pass before the optimizer's step.
         has_replicas: other ranks wait for this one's gradient, also if its step returns no loss.
         part: the current minibatch, and ``seed`` that of its random numbers.
+        weight: this rank's share of the running minibatch, which in a second pass can be an earlier one.
         was_called: the module backpropagates through Lightning.
         is_second: the second pass of automatic optimization is running.
     """
@@ -56,7 +57,7 @@ class Backward:
         self.has_replicas = federation.ranks.replicas is not None
         self.rule: LocalRule | None = None
         self.is_plain, self.was_called = True, module.automatic_optimization
-        self.part, self.seed = ClientBatch(0, 0, True, True, 1.0), 0
+        self.part, self.seed, self.weight = ClientBatch(0, 0, True, True, 1.0), 0, 1.0
         self._replay: Replay | None = None
         self._frozen: set[nn.Parameter] = set()  # which the replay restores like other state
         self._first: FirstPass | None = None
@@ -102,7 +103,7 @@ class Backward:
         replay = self._replay = self._replay or self._new_replay()
         is_first = not (self.part.index or self._federation.turns[self.part.client])
         recording = replay.record(batch, with_random=is_manual or self.uses_hooks, is_first=is_first)
-        self._first = FirstPass(step, recording, self.seed, self.part.weight)
+        self._first = FirstPass(step, recording, self.seed, self.weight)
         self.manual = ManualReplay(self._replay, step, recording) if is_manual else None
         try:
             output = with_copied_tensors(step())
@@ -187,8 +188,8 @@ class Backward:
         return not (is_resumed or self.part.steps_optimizer)
 
     @torch.enable_grad()
-    def evaluate(self, step: Callable[[], Any], weight: float | None = None) -> None:
-        """Add the gradients of a ``training_step`` of automatic optimization, by default of the current minibatch."""
+    def evaluate(self, step: Callable[[], Any]) -> None:
+        """Add the gradients of a ``training_step`` of automatic optimization."""
         loss, _ = loss_and_extra(step(), self._module.trainer.accumulate_grad_batches)
         if loss is None:
             if not self.has_replicas:
@@ -199,7 +200,7 @@ class Backward:
             backward_with_hooks(self._module, loss)
         else:
             backpropagate(loss)
-        self._finish(weight)
+        self._finish()
 
     def _recompute(self, window: list[FirstPass]) -> None:
         """Repeat steps and their backward passes at the present row, leaving no other trace."""
@@ -210,19 +211,18 @@ class Backward:
             self.manual.repeat(type(self.rule).__name__)
         for step, recording, seed, weight in window if self.manual is None else ():
             assert self._replay is not None
-            with self._replay.rewound(recording), Patch(self, "is_second", True):
+            with self._replay.rewound(recording), Patch(self, "is_second", True), Patch(self, "weight", weight):
                 if recording.random is None:
                     seed_generators(seed, self._federation.ranks.device)
-                self.evaluate(step, weight)
+                self.evaluate(step)
         bank.own.hooks.begin_pass(bank.bound)
 
-    def _finish(self, weight: float | None = None) -> None:
+    def _finish(self) -> None:
         """Make the gradients dense, and those of the client's whole minibatch."""
         federation, bank = self._federation, self._bank
         make_dense(bank.parameters, bank.training.optimizers if self.rule is None else ())
         if self.has_replicas and federation.ranks.replicas is not None:
-            weight = self.part.weight if weight is None else weight
-            average_over_replicas(bank.parameters, weight, federation.ranks.replicas)
+            average_over_replicas(bank.parameters, self.weight, federation.ranks.replicas)
 
 
 def with_copied_tensors(output: Any) -> Any:

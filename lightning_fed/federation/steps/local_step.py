@@ -173,7 +173,7 @@ class LocalStep:
                 self.bank.training.entries.begin_turn()
             self.bank.bind_client(part.client)
         self.part = part
-        self.passes.part, self.passes.seed = part, self.seed_of(part)
+        self.passes.part, self.passes.seed, self.passes.weight = part, self.seed_of(part), part.weight
         seed_generators(self.passes.seed, self.device)
         self.show_context()
         self.bank.rows.align()

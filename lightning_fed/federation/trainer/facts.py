@@ -147,9 +147,9 @@ class FederationFacts(FederationProcesses):
 
     def minibatch_mean(self, values: Tensor) -> Tensor:
         """In a local step, the differentiable mean of ``[samples, ...]`` over a minibatch, which ranks may share."""
-        group, part = self.federation.ranks.replicas, self.fit.joint_step.local.part
+        group, local = self.federation.ranks.replicas, self.fit.joint_step.local
         mean = values.mean(dim=0)
-        return mean if group is None or part is None else MeanOverReplicas.apply(mean, part.weight, group)
+        return mean if group is None or local.part is None else MeanOverReplicas.apply(mean, local.passes.weight, group)
 
     def labels_of(self, client: int) -> np.ndarray:
         """The classes of a client's training samples, int64 ``[samples]``.

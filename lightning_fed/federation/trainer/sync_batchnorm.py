@@ -26,7 +26,7 @@ def batch_norm_within_clients(fit: Fit, all_layers: bool, patches: Patches) -> N
         part = fit.joint_step.local.part if layer.training and fit.has_joint_step else None
         if part is None or group is None:
             return plain(layer, input)
-        return synchronized(layer, input, sharding.pending_weight(part.weight), group)
+        return synchronized(layer, input, sharding.pending_weight(fit.joint_step.local.passes.weight), group)
 
     patches.set(nn.SyncBatchNorm, "forward", plain if group is None else forward)
     if all_layers and group is not None:
