@@ -172,7 +172,7 @@ def checks_for(p, rng=None):
         and not {"starts_from_none", "by_parameter", "observes_range", "replaces_loss", "weight_as_buffer"} & {*p}
         and not {"draws_globally", "default_dict", "balances", "replays", "seen_classes", "grows_memory"} & {*p}
         and not {"meter", "noisy_update"} & {*p}
-        and not has_statistics(p)
+        and not has_statistics(without(p, *["batchnorm"] * ("sync_batchnorm" in p)))
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "later": not {"precision", "draws", "pruning", "overfit_batches", "limit_val_batches"} & {*p},

@@ -96,3 +96,27 @@ def warnings_of_gradient_hook(hook, shard_client):
 )
 def test_a_hook_that_precedes_the_average_over_ranks_gets_a_warning(hook, shard_client, count):
     assert run_ranks(2, warnings_of_gradient_hook, hook, shard_client)[0] == count
+
+
+def weights_from_minibatch_means(ranks, shard_client):
+    class Centers(Reads):
+        def training_step(self, x, batch_idx):
+            return ((y := self.net(x)) * self.trainer.strategy.minibatch_mean(y)).square().mean()
+
+        def on_train_end(self):
+            pass
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    torch.manual_seed(0)
+    module, strategy = Centers(), FedAvgStrategy(num_clients=1, ranks_per_client=ranks, shard_client=shard_client)
+    silent_trainer(strategy, ranks, max_epochs=1).fit(module, DataLoader(torch.randn(3, 2), 4 // ranks))
+    return module.net.weight.tolist()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("shard_client", [False, True])
+def test_the_mean_of_an_unevenly_shared_minibatch_has_its_gradient(shard_client):
+    found = run_ranks(2, weights_from_minibatch_means, 2, shard_client)[0]
+    torch.testing.assert_close(found, weights_from_minibatch_means(1, False), rtol=0, atol=1e-6)

@@ -149,7 +149,10 @@ class FederationFacts(FederationProcesses):
         """In a local step, the differentiable mean of ``[samples, ...]`` over a minibatch, which ranks may share."""
         group, local = self.federation.ranks.replicas, self.fit.joint_step.local
         mean = values.mean(dim=0)
-        return mean if group is None or local.part is None else MeanOverReplicas.apply(mean, local.passes.weight, group)
+        if group is None or local.part is None:
+            return mean
+        pending = self.federation.sharding.pending_weight(weight := local.passes.weight)
+        return MeanOverReplicas.apply(mean * (weight / pending if weight else 1), pending, group)
 
     def labels_of(self, client: int) -> np.ndarray:
         """The classes of a client's training samples, int64 ``[samples]``.
