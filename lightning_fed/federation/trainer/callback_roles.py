@@ -149,8 +149,16 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_averages |= is_average
         has_writers |= hook.reads_weights and hook.may_write and not is_average
     hooks.local.shows_gradients = hooks.local.sees_ends or any(hook.name == END and hook.names for hook in in_use)
+    if module.trainer.ckpt_path and module.trainer.global_step:
+        from lightning_fed.federation.checks.lagging_schedules import watch_unsaved_schedulers
+
+        watch_unsaved_schedulers(module, fit.patches)
     if federation.num_clients > 1:
         watch_rates(fit, module)
+        if hooks.local.sees_ends and not module._compiler_ctx:
+            from lightning_fed.federation.checks.lagging_schedules import EndHookSchedules
+
+            EndHookSchedules(hooks, fit.patches)
         if hooks.local.sees_ends and module.trainer.accumulate_grad_batches > 1 and not module._compiler_ctx:
             from lightning_fed.federation.trainer.idle_steps import watch_idle_steps
 

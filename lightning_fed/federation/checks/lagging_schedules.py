@@ -1,0 +1,69 @@
+"""Warns of schedules in the module's attributes that fall behind the Trainer's progress."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checks.step_reads import on_step_read
+from lightning_fed.federation.plan.joint_batch import ClientBatch
+from lightning_fed.federation.steps.module_hooks import ModuleHooks
+from lightning_fed.federation.steps.scheduler_steps import schedulers_in
+
+
+class EndHookSchedules:
+    """Floats that ``on_train_batch_end`` derives from ``global_step``. An idle client misses that hook."""
+
+    def __init__(self, hooks: ModuleHooks, patches: Patches) -> None:
+        self._module, self._readers = hooks.module, set[str]()
+        self._first = hooks.module.trainer.fit_loop.total_batch_idx + 1
+        self._last_calls: dict[int, int] = {}  # by client, the Trainer's batch
+        self._writes: dict[str, tuple[int, float]] = {}  # by name, the latest batch and value
+        self._of_data: set[str] = set()  # in which the clients of a step have differed
+        patches.wrap(hooks, "call_end", self._call_end)
+        on_step_read(hooks.module.trainer, self._readers.add, patches)
+
+    def _floats(self) -> dict[str, float]:
+        return {name: value for name, value in vars(self._module).items() if isinstance(value, float)}
+
+    def _call_end(self, call: Callable[..., None], outputs: Any, part: ClientBatch) -> None:
+        now, before = self._module.trainer.fit_loop.total_batch_idx, self._floats()
+        self._readers.clear()
+        call(outputs, part)
+        is_back = self._last_calls.get(part.client, -1) < now - 1
+        self._last_calls[part.client] = now
+        for name, value in self._floats().items() if self._readers else ():
+            if value == before.get(name) or name in self._of_data:
+                continue
+            batch, latest = self._writes.get(name, (now, value))
+            self._writes[name] = now, value
+            if batch == now and value != latest:
+                self._of_data.add(name)
+            elif is_back and now > self._first:
+                warnings.warn(
+                    f"on_train_batch_end reads global_step and sets {name!r}, but an idle client skips that hook, so "
+                    "its next step gets an old value. If that is a schedule, set it in on_train_batch_start.",
+                    stacklevel=1,
+                )
+
+
+def watch_unsaved_schedulers(module: LightningModule, patches: Patches) -> None:
+    """For a resumed fit: checkpoints hold only the schedulers that ``configure_optimizers`` returns."""
+    saved = [config.scheduler for config in module.trainer.lr_scheduler_configs]
+    saved += [inner for each in saved if hasattr(each, "__dict__") for inner in schedulers_in(each)]
+    unsaved: list[Any] = [each for each in schedulers_in(module) if each not in saved]
+
+    def run_epoch(advance: Callable[[], None]) -> None:
+        if names := [type(each).__name__ for each in unsaved if getattr(each, "last_epoch", None) == 0]:
+            rank_zero_warn(
+                f"The module's {names[0]} starts anew after resuming, as in plain Lightning, because "
+                "configure_optimizers does not return it. Save its state_dict in on_save_checkpoint, and load it."
+            )
+        unsaved.clear()
+        advance()
+
+    if unsaved:
+        patches.wrap(module.trainer.fit_loop, "advance", run_epoch)
