@@ -1,6 +1,7 @@
 """User code that iterates ``trainer.train_dataloader``, as BatchNorm updates and feature banks do."""
 
 import pickle
+import warnings
 from types import SimpleNamespace
 
 import numpy as np
@@ -10,6 +11,7 @@ from data_sources import fit, stream, table, weights
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
+from ranks import run_ranks
 from torch.utils.data import DataLoader, Dataset, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
 
 from lightning_fed import FedAvgStrategy
@@ -218,3 +220,17 @@ def test_the_clients_streams_are_shown_without_a_length():
     found, data = [], ClientLoaders([DataLoader(Ones(), 2) for _ in range(2)])
     seen_after(lambda loader: found.append(hasattr(loader.dataset, "__len__")), data)
     assert found == [False]
+
+
+def warns_of_partial_pass(devices):
+    reads = LambdaCallback(on_train_start=lambda trainer, _: [*trainer.train_dataloader])
+    loaders = ClientLoaders([DataLoader(table(), 2) for _ in range(2)])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        fit(FedAvgStrategy(), loaders, callbacks=[reads], max_epochs=1, devices=devices)
+    return any("only the data of this rank's clients" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+def test_a_pass_over_only_one_ranks_clients_warns():
+    assert run_ranks(2, warns_of_partial_pass, 2)[0] and not warns_of_partial_pass(1)

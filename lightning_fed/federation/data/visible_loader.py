@@ -146,6 +146,11 @@ class VisibleSources(OfEpoch, PlanLoader):
         return EachClient(loaders)
 
     def __iter__(self) -> Iterator[Any]:
+        if len(self._plan.clients) < len(self._sources.batches):
+            rank_zero_warn(
+                "trainer.train_dataloader yields only the data of this rank's clients, so ranks differ in what they "
+                "derive from it, such as a normalization. Combine the result over ranks, or compute it before the fit."
+            )
         return pooled(self.hosted_minibatches())
 
 
