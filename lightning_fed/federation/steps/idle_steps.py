@@ -39,7 +39,7 @@ class IdleSteps:
                 "trained. An idle site must guess them, so its global_step and per-step schedulers can differ from the "
                 "others'. Use automatic optimization, or set local_steps and train all clients in every round."
             )
-        return [count + self._corrects * missed * (count - 1) for count in typical]
+        return [count + self._corrects * missed * max(count - 1, 0) for count in typical]
 
 
 def has_unequal_work(federation: Federation) -> bool:

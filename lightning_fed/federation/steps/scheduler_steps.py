@@ -161,7 +161,7 @@ class SchedulerSteps:
     def stepped(self) -> list[int]:
         """The numbers of the schedulers that this joint step has stepped without arguments, in order."""
         steps = (step for step in self._settled + self._asked if len(step.args) == 1 and not step.keywords)
-        return [self._schedulers.index(step.args[0]) for step in steps]
+        return [self._schedulers.index(step.args[0]) for step in steps if step.args[0] in self._schedulers]
 
     def follow(self, stepped: list[int]) -> None:
         """Let a rank without work take the steps that another has :meth:`stepped`."""
