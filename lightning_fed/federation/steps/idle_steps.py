@@ -13,7 +13,6 @@ class IdleSteps:
 
     def __init__(self, local: LocalStep) -> None:
         self._local, self._typical = local, local.federation.position.typical_step
-        self._corrects = local.federation.ranks.is_elastic  # else a guess was of a step that no rank took
         self._seen: set[int] = set()  # increments of `global_step`
         self._is_first, self._guesses = True, 0  # joint steps before this rank knew of any client's
 
@@ -28,18 +27,19 @@ class IdleSteps:
         self._is_first, missed = False, 0
         if counts is not None:
             missed, self._typical["counts"] = 0 if "counts" in self._typical else self._guesses, counts
-        self._guesses += "counts" not in self._typical
+        has_other_groups = ranks.world_size > ranks.site.world_size
+        self._guesses += has_other_groups and "counts" not in self._typical
         typical = self._typical.get("counts", [1] * 4)
         self._seen.add(typical[1])
         has_missed_schedulers = missed and schedulers.stepped()
-        is_uncertain = (has_missed_schedulers or len(self._seen) > 1) and ranks.world_size > ranks.site.world_size
+        is_uncertain = (has_missed_schedulers or len(self._seen) > 1) and has_other_groups
         if is_uncertain and (counts is None or self._guesses or has_unequal_work(federation)):
             rank_zero_warn(
                 "training_step takes a varying number of optimizer steps, or steps schedulers before every site has "
                 "trained. An idle site must guess them, so its global_step and per-step schedulers can differ from the "
                 "others'. Use automatic optimization, or set local_steps and train all clients in every round."
             )
-        return [count + self._corrects * missed * max(count - 1, 0) for count in typical]
+        return [count + missed * max(count - 1, 0) for count in typical]
 
 
 def has_unequal_work(federation: Federation) -> bool:
