@@ -265,3 +265,12 @@ def test_a_step_that_scales_the_clipping_limit_warns():
 
     with pytest.warns(UserWarning, match="different values of trainer.gradient_clip_val"):
         fit(Scales, FedAvgStrategy(), 1)
+
+
+def test_a_stored_log_only_warns_in_a_hook_that_cannot_log():
+    class LogsAtEnd(KeepsLogOfStep):
+        def on_train_end(self):
+            self.note("late", 1.0, on_epoch=False)
+
+    with pytest.warns(UserWarning, match="A stored self.log .* inside `on_train_end`"):
+        fit(LogsAtEnd, FedAvgStrategy(), 1)

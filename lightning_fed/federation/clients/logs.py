@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
-from lightning_fed._lightning import LightningModule, extract_batch_size, rank_zero_warn
+from lightning_fed._lightning import LightningModule, MisconfigurationException, extract_batch_size, rank_zero_warn
 from lightning_fed._lightning.direct_logs import LoggingBy, plain_log
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.tensor_subclasses import whole_of
@@ -200,7 +200,12 @@ class ClientLogs:
 
     def _log_now(self, *args: Any, **kwargs: Any) -> None:
         """A step may store its ``self.log``, which another hook then calls."""
-        self.log(*args, **kwargs) if self._is_catching else LightningModule.log(self.module, *args, **kwargs)
+        if not self._is_catching:
+            try:
+                return LightningModule.log(self.module, *args, **kwargs)
+            except MisconfigurationException as error:
+                rank_zero_warn(f"A stored self.log is treated as the next step's, if there is one. {error}")
+        return self.log(*args, **kwargs)
 
     def log(
         self,
