@@ -149,3 +149,11 @@ def count_manual_steps(alternates, folder):
 def test_a_site_that_begins_idle_ends_at_the_same_global_step(alternates, steps, tmp_path):
     with ElasticRanks(2, count_manual_steps, alternates, tmp_path) as ranks:
         assert ranks.results() == {0: steps, 1: steps}
+
+
+@pytest.mark.parametrize("options", [{"strategy": "fedavg"}, {"strategy": "gossip", "rounds_per_epoch": 2}])
+def test_a_site_that_stops_alone_ends_the_fit_without_fault_tolerance_too(options, tmp_path):
+    sites = {"clients": 2, "devices": 2, "data": "loaders", "sites": True, "stops_itself": "on_rank_1"}
+    with ElasticRanks(2, stopped_fit, sites | options | {"max_epochs": 50}, tmp_path) as ranks:
+        (epochs, weights, said), (_, of_other, _) = map(ranks.results().__getitem__, range(2))
+    assert epochs == 2 and weights == of_other and any("Another site has set should_stop" in text for text in said)

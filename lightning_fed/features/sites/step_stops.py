@@ -1,4 +1,4 @@
-"""Lets a training step stop the fit while another site is idle, and so runs no step that would stop it too."""
+"""Lets one site's training step stop the fit for all, also for sites that are idle or do not ask to stop."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.status import sends_status_along
 from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.idle_ranks import ENDS_ALONE
 
 
 class StepStops(Extension):
-    """Postpones such a stop to the end of the round, where the sites compare their requests."""
+    """Sites compare their requests when they aggregate. While a site is idle, a stop waits until then."""
 
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
@@ -45,8 +46,18 @@ class StepStops(Extension):
         return outputs
 
     def end_local_training(self) -> None:
-        if self._trainer.should_stop and "stop" in self.federation.status.requests:
-            self.federation.status.requests["stop"] = True
+        """A site that has cut its round short comes here too, unlike to the end of the round's last batch."""
+        federation, status = self.federation, self.federation.status
+        if self._trainer.should_stop and "stop" in status.requests:
+            status.requests["stop"] = True
+        if len(federation.phases) == 1 and not (federation.ranks.is_elastic or sends_status_along(federation)):
+            answers = federation.ranks.gather_plain(flags := {"own values": True, "stop": False, **status.requests})
+            status.of_any = {name: any(answer[name] for answer in answers) for name in flags}
+
+    def end_batch(self) -> None:
+        status = self.federation.status
+        if status.of_any and status.of_any.get("stop") and not status.requests["stop"]:
+            warnings.warn("Another site has set should_stop. This one stops after its whole round.", stacklevel=1)
 
     def _is_any_idle(self) -> bool:
         joint, sampler = self.federation.position.joint_batch, self.federation.sampler
