@@ -54,6 +54,8 @@ class RankChecks:
     def skip_if_warned_of_ranks(self, run):
         if "stops_itself" in self.p and any("while a site is idle" in text for text in run.warnings):
             raise Skipped("the fit has warned that it stops at the end of the round")
+        if {"stops_itself", "skips"} <= {*self.p} and any(text.startswith("Another site") for text in run.warnings):
+            raise Skipped("a site that skipped the request has warned that it stops at the end of the round")
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
         writes_by_data = {"initializes", "rate_by_loss"} & {*self.p} or {"skips", "quantizes"} <= {*self.p}
@@ -93,7 +95,8 @@ class RankChecks:
                 raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
             raise
         whole = self.on_two_ranks(p)
-        with unless_warned(run, *OF_SHARDS), unless_warned(whole, "on_after_backward sees"):
+        expected = *OF_SHARDS, *["A step looks up a gathered"] * ("reads_moments" in p)
+        with unless_warned(run, *expected), unless_warned(whole, "on_after_backward sees"):
             self.same_as(whole, run, 1e-6)
 
     def sites(self):

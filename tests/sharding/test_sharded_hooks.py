@@ -98,6 +98,20 @@ def test_a_hook_that_precedes_the_average_over_ranks_gets_a_warning(hook, shard_
     assert run_ranks(2, warnings_of_gradient_hook, hook, shard_client)[0] == count
 
 
+def warnings_of_early_tensor_hook():
+    module, strategy = Reads(), FedAvgStrategy(num_clients=1, ranks_per_client=2, shard_client=True)
+    module.net.bias.register_hook(torch.zeros_like)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        silent_trainer(strategy, 2, max_epochs=1).fit(module, DataLoader(torch.ones(4, 2), 2))
+    return sum("A gradient hook on 'net.bias' is never called" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+def test_a_tensor_hook_from_before_the_fit_gets_a_warning():
+    assert all(run_ranks(2, warnings_of_early_tensor_hook))
+
+
 def weights_from_minibatch_means(ranks, shard_client):
     class Centers(Reads):
         def training_step(self, x, batch_idx):

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.autograd import Variable
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.features.sharding.partial_values import watching_states
 from lightning_fed.features.sharding.shards import Sharding, StepRoot, sharding_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
@@ -80,6 +81,8 @@ class ShardedLocalStep(LocalStep):
         sharding_of(self.federation).checks.compares = self.bank.own.compares_all
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
+        if self.module.automatic_optimization:
+            step = partial(watching_states, self.module.trainer.optimizers, step)
         return partial(self._gathering, super()._step_of(part, step))
 
     def _gathering(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

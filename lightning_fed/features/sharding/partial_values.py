@@ -1,14 +1,16 @@
-"""Warns where a ``DTensor`` reads only this rank's shard, or drops a write, without an error of its own."""
+"""Warns where sharding gives a partial or missing value, or drops a write, without an error of its own."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections import UserDict
+from collections.abc import Callable, Iterable
 from functools import partialmethod
 from typing import Any
 
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.sharding.checks import OR_WHOLE
@@ -70,3 +72,36 @@ def is_divided(tensor: DTensor) -> bool:
 
 def warn_of_lost_write(what: str) -> None:
     warnings.warn(f"{what} has no effect. Change all of it in place, as with mul_ or copy_, {OR_WHOLE}.", stacklevel=1)
+
+
+class StateInStep(UserDict[Any, Any]):
+    """An optimizer's ``state`` while the module holds gathered parameters, which are none of its keys."""
+
+    def __contains__(self, key: object) -> bool:
+        if isinstance(key, Tensor) and key.requires_grad and not isinstance(key, DTensor):
+            warnings.warn(
+                "A step looks up a gathered parameter in optimizer.state, which has only sharded ones, and finds "
+                f"nothing. Read the state in on_train_batch_start and call .full_tensor() on it, {OR_WHOLE}.",
+                stacklevel=1,
+            )
+        return key in self.data
+
+    def __getitem__(self, key: Any) -> Any:
+        self.__contains__(key)
+        return self.data[key]
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return self.data[key] if key in self else default
+
+
+def watching_states(optimizers: Iterable[Optimizer], step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Run a step, which may also replace a ``state``."""
+    views = [(vars(optimizer), StateInStep()) for optimizer in optimizers if "state" in vars(optimizer)]
+    for attributes, view in views:
+        view.data, attributes["state"] = attributes["state"], view
+    try:
+        return step(*args, **kwargs)
+    finally:
+        for attributes, view in views:
+            if attributes["state"] is view:
+                attributes["state"] = view.data
