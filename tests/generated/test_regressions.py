@@ -1067,3 +1067,15 @@ def test_freezing_all_that_the_strategy_trains_keeps_the_weights_and_warns(optio
     run = fit(program, records=False)
     assert_close(run.weights, fit(program | {"max_epochs": 1}, records=False).weights)
     assert any("so its steps update none" in text for text in run.warnings)
+
+
+@pytest.mark.parametrize("writer", ["swa", "shrinks"])
+def test_a_save_in_an_unfinished_round_does_not_hide_the_final_writes(writer, in_tmp_path):
+    p = {"strategy": "fedetf", "accumulate_grad_batches": 2, "max_steps": 5, "save": "step", "save_at": 5, writer: True}
+    assert_close(fit(p, saves=True).weights, fit(p).weights, rtol=0, atol=0)
+
+
+@pytest.mark.integration
+def test_a_sharded_step_that_reads_the_optimizers_state_gets_a_warning(worker):
+    verdict = worker.check({"strategy": "fedavg", "optimizer": "adamw", "reads_moments": True}, ["sharded"])["sharded"]
+    assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict

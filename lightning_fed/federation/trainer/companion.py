@@ -212,7 +212,7 @@ class Companion(EngineCallback):
         ranks.publish_training_logs(self.fit.joint_step.local.logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
-        if federation.consensus.is_stale:  # it has ended early, and no round was cut short
+        if federation.consensus.is_stale or federation.joint_index:  # ended early; a save may have left a client bound
             self.fit.between_steps.before_validation()
             federation.consensus.refresh()
         warn_of_unequal_counts(federation)
