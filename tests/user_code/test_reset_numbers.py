@@ -1,4 +1,4 @@
-"""An epoch hook that resets a count in a dictionary or a plain object saw the mean over clients, and is told so."""
+"""An epoch hook that resets a count saw the mean over clients, and is told so."""
 
 import warnings
 from collections import Counter
@@ -44,6 +44,10 @@ def in_list(module, size):
     module.counts[1] += size
 
 
+def in_module(module, size):
+    module.counts += size
+
+
 def dictionary():
     return {"samples": 0}
 
@@ -53,6 +57,7 @@ def meter():
 
 
 RESETS = {
+    "attribute": (float, in_module, lambda module: setattr(module, "counts", 0.0), "counts"),
     "assigned": (dictionary, in_entry, lambda module: module.counts.update(samples=0), "counts['samples']"),
     "replaced": (dictionary, in_entry, lambda module: setattr(module, "counts", dictionary()), "counts['samples']"),
     "cleared": (Counter, in_entry, lambda module: module.counts.clear(), "counts['samples']"),

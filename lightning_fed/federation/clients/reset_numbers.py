@@ -1,4 +1,4 @@
-"""Warns when an epoch hook resets a per-client number in a dictionary or a plain object: it probably wanted a total."""
+"""Warns when an epoch hook resets a per-client number: it probably wanted a total."""
 
 from __future__ import annotations
 
@@ -42,8 +42,7 @@ class ResetNumbers:
         """
         for path, number, begin in () if place.name in self._known else shown:
             starts = (0, begin) if is_number(begin) else (0,)
-            is_mean = len(of_clients.get(path, ())) > 1 and (path != place.name or place.in_plain_object)
-            if is_mean and number not in starts and after.get(path, 0) in starts:
+            if len(of_clients.get(path, ())) > 1 and number not in starts and after.get(path, 0) in starts:
                 self._known.add(place.name)
                 self._paths.append(path)
             elif is_rounded(number, after.get(path)) and {*map(type, of_clients.get(path, ()))} == {int}:
@@ -62,7 +61,7 @@ class ResetNumbers:
         rank_zero_warn(
             f"An epoch hook resets {names}. Each client counts in its own copy, so the hook saw the mean over clients "
             "and not their total. If it needs figures of all clients, use torchmetrics.SumMetric for a count or "
-            "torchmetrics.MeanMetric for an average, as an attribute of the module."
+            "torchmetrics.MeanMetric for an average, as an attribute of the module. A ratio of two such sums is right."
         )
 
 
