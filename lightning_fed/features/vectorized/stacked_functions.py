@@ -141,8 +141,14 @@ class StackedFunctions(TorchFunctionMode):
 
 
 def stack(values: Sequence[Any]) -> Any:
-    """Clients' results as one; what is no tensor is the first client's."""
-    return torch.stack(tuple(values)) if isinstance(values[0], Tensor) else values[0]
+    """Clients' results as one, each in its layout, which orders a later dropout's draws. Other values: the first."""
+    if not isinstance(first := values[0], Tensor):
+        return first
+    if first.is_contiguous():
+        return torch.stack(tuple(values))
+    order = sorted(range(first.dim()), key=first.stride, reverse=True)
+    stacked = torch.stack([value.permute(order) for value in values])
+    return stacked.permute(0, *(1 + order.index(dim) for dim in range(first.dim())))
 
 
 def is_random(func: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from lightning_fed.features.vectorized.stacked_functions import ClientGenerators
+from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, stack
 
 Draw = Callable[[], Tensor]
 
@@ -64,4 +64,4 @@ def draw_for_clients(draws: Sequence[Draw], generators: ClientGenerators, num_cl
     for client in range(num_clients if draws else 0):
         with generators.of_client(client):
             drawn.append([draw() for draw in draws])
-    return [torch.stack(values) for values in zip(*drawn)]
+    return [stack(values) for values in zip(*drawn)]
