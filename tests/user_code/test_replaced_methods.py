@@ -274,3 +274,15 @@ def test_a_stored_log_only_warns_in_a_hook_that_cannot_log():
 
     with pytest.warns(UserWarning, match="A stored self.log .* inside `on_train_end`"):
         fit(LogsAtEnd, FedAvgStrategy(), 1)
+
+
+@pytest.mark.parametrize("increment", [0, 1])
+def test_a_count_that_a_step_adds_to_a_parameter_group_warns(increment, recwarn):
+    class Counts(Line):
+        def training_step(self, x):
+            group = self.optimizers().param_groups[0]
+            group["seen"] = group.get("seen", 0) + increment
+            return super().training_step(x)
+
+    fit(Counts, FedAvgStrategy(), 1)
+    assert any("different values of 'seen'" in str(each.message) for each in recwarn) == bool(increment)

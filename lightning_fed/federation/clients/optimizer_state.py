@@ -196,6 +196,13 @@ class GroupEntries:
         """Each parameter group, with the keys that are common to all clients."""
         return [(group, [*group.keys() - begin.get(number, ())]) for group, _, number, begin in self._groups()]
 
+    def added_numbers(self) -> Iterator[tuple[str, float]]:
+        """The common ones that are no optimizer's arguments, by name."""
+        known = {"lr"}.union(*(places_of(optimizer)[DEFAULTS] for optimizer in self.optimizers))
+        for number, (group, keys) in enumerate(self.hyperparameters()):
+            numbers = (key for key in keys if key not in known and type(group[key]) in (int, float))
+            yield from ((f"{key!r} in parameter group {number}", group[key]) for key in numbers)
+
     def restorer(self) -> Callable[[], None]:
         """A function that restores the present hyperparameters."""
         groups = self._groups()

@@ -221,7 +221,8 @@ class JointStep:
                     self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]
                     self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)
-                self.hooks.note_clip_limit()
+                else:
+                    self.hooks.note_shared()
             if gradient_step is not None:
                 gradient_step.row.end_turn()
         return outcomes

@@ -49,7 +49,7 @@ class ModuleHooks:
         self._arguments: tuple[Any, ...] = ()
         self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after this step's updates; () for none
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
-        self._clip_limits: dict[str, set[float]] = {}  # that the clients of this step have after a hook
+        self._shared: dict[tuple[str, str], set[float]] = {}  # the clients' values in this step, by hook and name
         self.is_stepping = self.are_bypassed = False
 
     @property
@@ -145,7 +145,7 @@ class ModuleHooks:
                 "steps, without that hook. If it converts inputs or labels, use on_after_batch_transfer."
             )
         local.follow_changes()
-        self.note_clip_limit(START)
+        self.note_shared(START)
         return ends_epoch
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
@@ -168,11 +168,14 @@ class ModuleHooks:
             self.call_end(outputs, part)
         if self.local.sees_ends or self.local.hooks_in_use:
             self.local.flags.end_turn()
-        self.note_clip_limit()
+        self.note_shared()
 
-    def note_clip_limit(self, hook: str = END) -> None:
+    def note_shared(self, hook: str = END) -> None:
+        """Record the clipping limit, and in some steps the numbers that user code has added to parameter groups."""
         if isinstance(limit := self.module.trainer.gradient_clip_val, float):
-            self._clip_limits.setdefault(hook, set()).add(limit)
+            self._shared.setdefault((hook, "trainer.gradient_clip_val"), set()).add(limit)
+        for name, value in self.local.bank.training.entries.added_numbers() if self.local.bank.own.compares_all else ():
+            self._shared.setdefault((hook, name), set()).add(value)
 
     def call_end(self, outputs: Any, part: ClientBatch) -> None:
         with self.named(END), self._counted(part), self.schedulers.shown():
@@ -252,7 +255,7 @@ class ModuleHooks:
             self._own["optimizer_step"](*self._arguments, closure)
 
     def end_step(self) -> None:
-        """Warn if the clients of this joint step have set different rates or clipping limits for the next one."""
+        """Warn if the clients of this joint step have set different rates or other shared values for the next one."""
         for hook in (hook for hook, rates in self._rates_of_hooks.items() if len(rates) > 1):
             warnings.warn(
                 f"{hook} sets different learning rates for different clients after their update, but all clients of a "
@@ -260,13 +263,13 @@ class ModuleHooks:
                 "for other optimizer settings, such as weight decay.",
                 stacklevel=1,
             )
-        if any(len(limits) > 1 for limits in self._clip_limits.values()):
+        if names := [name for (_, name), values in self._shared.items() if len(values) > 1]:
             warnings.warn(
-                "The clients of a step set different values of trainer.gradient_clip_val, which they share. If it "
-                "depends on an earlier step, keep it in the module, and clip in configure_gradient_clipping.",
+                f"The clients of a step set different values of {names[0]}, which they share. If it depends on an "
+                "earlier step, keep it in an attribute of the module, and assign it from there in each step.",
                 stacklevel=1,
             )
-        self._rates_of_hooks, self._clip_limits = {}, {}
+        self._rates_of_hooks, self._shared = {}, {}
 
 
 def unless_joint(before_transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
