@@ -15,16 +15,32 @@ from lightning_fed.federation.steps.scheduler_steps import schedulers_in
 
 
 class EndHookSchedules:
-    """Floats that ``on_train_batch_end`` derives from ``global_step``. An idle client misses that hook."""
+    """Watches what ``on_train_batch_end`` derives from ``global_step``, which also advances while a client is idle."""
 
     def __init__(self, hooks: ModuleHooks, patches: Patches) -> None:
-        self._module, self._readers = hooks.module, set[str]()
+        self._module, self._readers = hooks.module, dict[str, int]()
         self._first = hooks.module.trainer.fit_loop.total_batch_idx + 1
         self._last_calls: dict[int, int] = {}  # by client, the Trainer's batch
+        self._last_reads: dict[int, int] = {}  # by client, `global_step` if its latest hook has read it
         self._writes: dict[str, tuple[int, float]] = {}  # by name, the latest batch and value
         self._of_data: set[str] = set()  # in which the clients of a step have differed
         patches.wrap(hooks, "call_end", self._call_end)
-        on_step_read(hooks.module.trainer, self._readers.add, patches)
+        on_step_read(hooks.module.trainer, self._note_read, patches)
+
+    def _note_read(self, reader: str) -> None:
+        self._readers[reader] = self._module.trainer.global_step
+
+    def _compare_reads(self, part: ClientBatch) -> None:
+        """Within an accumulation window, a hook may detect optimizer steps by a change of ``global_step``."""
+        before = self._last_reads.pop(part.client, None)  # an occasional read detects no step
+        for reader, step in self._readers.items():
+            if before not in (None, step) and not part.steps_optimizer:
+                warnings.warn(
+                    f"{reader} reads global_step, which has advanced while this client was idle. If the hook takes "
+                    "that for an optimizer step, it counts one too many. Count in on_before_optimizer_step instead.",
+                    stacklevel=1,
+                )
+            self._last_reads[part.client] = step
 
     def _floats(self) -> dict[str, float]:
         return {name: value for name, value in vars(self._module).items() if isinstance(value, float)}
@@ -33,6 +49,7 @@ class EndHookSchedules:
         now, before = self._module.trainer.fit_loop.total_batch_idx, self._floats()
         self._readers.clear()
         call(outputs, part)
+        self._compare_reads(part)
         is_back = self._last_calls.get(part.client, -1) < now - 1
         self._last_calls[part.client] = now
         for name, value in self._floats().items() if self._readers else ():

@@ -118,17 +118,25 @@ def warn_of_stale_averages(federation: Federation) -> None:
 
 def warn_of_unequal_replicas(federation: Federation) -> None:
     """Warn if ranks that each compute the same model no longer agree; a collective call."""
-    ranks, rows = federation.ranks, federation.bank.rows
-    if federation.bank.one_model and ranks.world_size > 1 and federation.sharding.size == 1:
-        norms = ranks.gather_plain(float(rows.matrix[0].norm(dtype=torch.float64)))
-        if max(norms) - min(norms) > 1e-7 * max(norms):
-            rank_zero_warn(
-                f"The ranks' weights differ, because {type(federation.algorithm).__name__} exchanges only gradients "
-                "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
-                "Change all weights alike on every rank, or use FedEControlStrategy."
-            )
-    elif ranks.replicas is not None and federation.sharding.size == 1:
-        mine = [federation.exchange.host, float(rows.matrix[:1].norm(dtype=torch.float64))]
+    ranks, bank = federation.ranks, federation.bank
+    if ranks.world_size == 1:
+        return
+
+    def norm_of(vector: torch.Tensor) -> float:
+        return float(federation.over_shards(vector.norm(dtype=torch.float64).square()).sqrt())
+
+    def differs(vector: torch.Tensor) -> bool:
+        norms = ranks.gather_plain(norm_of(vector))
+        return bool(max(norms) - min(norms) > 1e-7 * max(norms))
+
+    if bank.one_model and differs(bank.rows.matrix[0]):
+        rank_zero_warn(
+            f"The ranks' weights differ, because {type(federation.algorithm).__name__} exchanges only gradients "
+            "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
+            "Change all weights alike on every rank, or use FedEControlStrategy."
+        )
+    if not bank.one_model and ranks.replicas is not None:
+        mine = [federation.exchange.host, norm_of(bank.rows.matrix[:1])]
         last = dict(norms := ranks.site.gather_plain(mine))
         if any(abs(norm - last[host]) > 1e-6 * norm for host, norm in norms):
             rank_zero_warn(
@@ -136,13 +144,11 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
                 "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
                 "client, or set ranks_per_client=1."
             )
-    if (method := federation.single_step_required_by) and ranks.world_size > 1 and federation.sharding.size == 1:
-        shared = federation.bank.consensus[0][: federation.bank.num_shared]
-        if max(norms := ranks.gather_plain(float(shared.norm(dtype=torch.float64)))) - min(norms) > 1e-7 * max(norms):
-            rank_zero_warn(
-                f"The ranks' weights differ after the aggregation. {method} assumes that all clients use the rank's "
-                "own learning rates and momentum. Use the same ones on all ranks and sites."
-            )
+    if (method := federation.single_step_required_by) and differs(bank.consensus[0][: bank.num_shared]):
+        rank_zero_warn(
+            f"The ranks' weights differ after the aggregation. {method} assumes that all clients use the rank's "
+            "own learning rates and momentum. Use the same ones on all ranks and sites."
+        )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.optimizer_state import parameters_of
-from lightning_fed.federation.steps.hooks_in_use import hooks_of_a_step
 
 
-def allow_backward(module: LightningModule, output: Any) -> None:
+def allow_backward(output: Any, hooks_in_use: Iterable[str]) -> None:
     """For the output of a ``training_step`` in which all parameters are frozen."""
     loss = output.get("loss") if isinstance(output, Mapping) else output
-    is_own = any(hook.endswith(".backward") for hook in hooks_of_a_step(module, module.trainer.precision_plugin))
+    is_own = any(hook.endswith(".backward") for hook in hooks_in_use)
     if not is_own and isinstance(loss, Tensor) and loss.is_floating_point() and not loss.requires_grad:
         rank_zero_warn(
             "All parameters that the strategy trains in this phase are frozen, so its steps update none. If that is "

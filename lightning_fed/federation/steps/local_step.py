@@ -266,7 +266,7 @@ class LocalStep:
         if self.module.automatic_optimization and not any(each.requires_grad for each in self.bank.parameters):
             from lightning_fed.federation.steps.frozen_steps import allow_backward
 
-            allow_backward(self.module, output)
+            allow_backward(output, self.hooks_in_use)
         if self.hooks_in_use or self.sees_ends:
             self.flags.after_forward()
         return output

@@ -159,10 +159,6 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
             from lightning_fed.federation.checks.lagging_schedules import EndHookSchedules
 
             EndHookSchedules(hooks, fit.patches)
-        if hooks.local.sees_ends and module.trainer.accumulate_grad_batches > 1 and not module._compiler_ctx:
-            from lightning_fed.federation.trainer.idle_steps import watch_idle_steps
-
-            watch_idle_steps(fit, module.trainer)
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
     fit.between_steps.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
 
