@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.run_ahead.conditions import is_unobserved
 from lightning_fed.features.run_ahead.guard import Guard
+from lightning_fed.features.run_ahead.logs import recording
 from lightning_fed.features.run_ahead.minibatches import Minibatches
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.direct_calls import Outcome
@@ -82,7 +83,7 @@ class RunningAhead(JointStep):
 
     def _train(self, turn: JointBatch, guard: Guard, optimizer: Optimizer, calls: Sequence[Run]) -> None:
         (part,), taken = turn.parts, self.federation.position.steps_taken
-        with self.local.logs.recording() as logged:
+        with recording(self.local.logs) as logged:
             outcomes = self._run_one_by_one(turn, turn.parts, optimizer, *calls)
         taken.setdefault(turn.index, {})[part.client] = [outcomes[0][0] if outcomes else None, logged]
         if part.is_last:

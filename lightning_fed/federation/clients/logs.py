@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
@@ -279,29 +278,6 @@ class ClientLogs:
 
     def _weight(self, batch_size: int | None) -> int:
         return extract_batch_size(self._batch) if batch_size is None else batch_size
-
-    @contextmanager
-    def recording(self) -> Iterator[list[dict[str, Any]]]:
-        """Inside, the calls of ``self.log`` are only listed, as plain values for :meth:`replay`."""
-        calls: list[dict[str, Any]] = []
-
-        def record(name: str, value: Any, *flags: Any, reduce_fx: Any = "mean", **call: Any) -> None:
-            call.update(zip(("prog_bar", "logger", "on_step", "on_epoch")[: len(flags)], flags, strict=True))
-            call |= {"name": name, "reduce_fx": getattr(reduce_fx, "__name__", reduce_fx)}
-            if isinstance(value, Metric):
-                call["metric"], value = self._attribute_of(value), value._forward_cache
-            elif not isinstance(value, (Number, Tensor)):
-                raise TypeError(name)
-            elif call.get("on_epoch") and call["reduce_fx"].lower() in ("mean", "avg"):
-                call["batch_size"] = float(self._weight(call.get("batch_size")))
-            value = None if value is None else torch.as_tensor(value).detach().clone()
-            calls.append({**call, "value": value, "sync_dist_group": None})
-
-        caught, self._caught = self._caught, record
-        try:
-            yield calls
-        finally:
-            self._caught = caught
 
     def replay(self, client: int, calls: list[dict[str, Any]]) -> None:
         self.capture(None, clients=(client,))
