@@ -49,6 +49,7 @@ class RunningValues:
         self.epoch_is_over = False  # and what it has logged is published
         self._before_validation: dict[str, Any] | None = None
         self._of_interrupted_run: list[dict[str, Any]] = []
+        self._waiting: list[tuple[str, dict[str, Any]]] = []  # its states of metrics, which a step may yet create
         self.published: dict[str, Tensor] = {}
         self.of_start_hooks: dict[Any, Any] = {}
         self.of_end_hooks: dict[str, float] = {}  # see `trainer/end_hook_values.py`
@@ -66,7 +67,7 @@ class RunningValues:
 
     def end_epoch(self) -> None:
         """What the epoch has logged is published."""
-        self.epoch_is_over = True
+        self.epoch_is_over, self._waiting = True, []
 
     def saved(self) -> dict[str, Any] | None:
         """What a checkpoint keeps of the epoch: in validation as it was before, and nothing when the epoch is over."""
@@ -92,7 +93,7 @@ class RunningValues:
         return {
             "logs": {name: entry.to_plain() for name, entry in self.logs.entries.items()},
             "step": {name: entry.to_plain() for name, entry in self.logs.last_step.items()},
-            "metrics": {name: state_of(metric) for name, metric in self._metrics()},
+            "metrics": dict(self._waiting) | {name: state_of(metric) for name, metric in self._metrics()},
             "callbacks": {callback.state_key: callback.running_sums() for callback in self._summing_callbacks()},
         }
 
@@ -107,6 +108,11 @@ class RunningValues:
         """
         while self._of_interrupted_run:
             self._add(self._of_interrupted_run.pop(0))
+        metrics = dict(self._metrics() if self._waiting else ())
+        for name, state in self._waiting:
+            if name in metrics:
+                add_state(metrics[name], state)
+        self._waiting = [(name, state) for name, state in self._waiting if name not in metrics]
 
     def _add(self, values: dict[str, Any]) -> None:
         self.logs.resumed_step = {name: LogEntry.from_plain(plain) for name, plain in values["step"].items()}
@@ -116,10 +122,7 @@ class RunningValues:
             if name in entries:
                 entry.merge(entries[name])
             entries[name] = entry
-        for name, metric in self._metrics():
-            state = values["metrics"].get(name)
-            if state is not None and state["_update_count"]:
-                add_state(metric, state)
+        self._waiting += [(name, state) for name, state in values["metrics"].items() if state["_update_count"]]
         for callback in self._summing_callbacks():
             if callback.state_key in values["callbacks"]:
                 callback.add_running_sums(values["callbacks"][callback.state_key])

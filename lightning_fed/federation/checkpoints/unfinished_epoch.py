@@ -12,7 +12,9 @@ are kept.
 
 from __future__ import annotations
 
-from lightning_fed._lightning import _FitLoop, _ProcessedTracker
+from operator import attrgetter
+
+from lightning_fed._lightning import _FitLoop, _ProcessedTracker, rank_zero_warn
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 
 # Of an ordinary checkpoint: ``trainer.callback_metrics`` when it was saved.
@@ -54,7 +56,19 @@ def finish_epoch(values: RunningValues) -> None:
     trainer._logger_connector.update_train_step_metrics()
     assert fit_loop._data_fetcher is not None
     epoch_loop.on_advance_end(fit_loop._data_fetcher)
+    drop_missing_metrics(values)
     fit_loop.on_advance_end()
+
+
+def drop_missing_metrics(values: RunningValues) -> None:
+    """No step is left in this epoch that could create them."""
+    for name, entry in [*values.logs.entries.items()]:
+        try:
+            if entry.metric_attribute:
+                attrgetter(entry.metric_attribute)(values.module)
+        except AttributeError:
+            del values.logs.entries[name]
+            rank_zero_warn(f"The resumed epoch lacks {name!r}, whose metric a step has created. Create it in __init__.")
 
 
 def forget_begin(fit_loop: _FitLoop) -> None:
