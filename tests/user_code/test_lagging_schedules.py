@@ -3,6 +3,7 @@
 import pytest
 import torch
 from federations import silent_trainer
+from lightning.pytorch import Callback
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_fed import FedAvgStrategy
@@ -40,3 +41,25 @@ def test_resuming_restarts_a_scheduler_that_lightning_does_not_know(is_returned,
     fit(KeepsScheduler(), epochs=1).save_checkpoint(path := tmp_path / "first.ckpt")
     fit(KeepsScheduler(), path=path)
     assert any("StepLR starts anew" in str(each.message) for each in recwarn) != is_returned
+
+
+@pytest.mark.parametrize("sizes", [(2,), (2, 2)])
+@pytest.mark.parametrize("by_callback", [False, True])
+def test_resuming_restarts_a_number_that_a_callback_anneals(by_callback, sizes, tmp_path, recwarn):
+    class Anneals(Callback):
+        def on_train_batch_end(self, trainer, module, *_):
+            module.factor /= 1 + by_callback
+
+    class Annealed(BoringModel):
+        def configure_callbacks(self):
+            self.factor = 1.0
+            return Anneals()
+
+        def on_train_batch_end(self, *_):
+            if not by_callback:
+                self.factor /= 2
+
+    fit(Annealed(), sizes, epochs=1).save_checkpoint(path := tmp_path / "first.ckpt")
+    fit(module := Annealed(), sizes, path=path)
+    assert any("had changed ['factor']" in str(each.message) for each in recwarn) == by_callback
+    assert module.factor == (1 / 4 if by_callback else 1 / 16)

@@ -158,10 +158,11 @@ class Companion(EngineCallback):
             return any(is_users(getattr(getattr(each, hook), "__module__", None)) for each in owners for hook in hooks)
 
         reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
-        if reloads or has_own("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
+        ends_steps = has_own("on_train_batch_end")
+        if reloads or ends_steps or has_own("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
             from lightning_fed.federation.trainer.end_hook_values import EndHookValues
 
-            EndHookValues(self.fit, trainer)
+            EndHookValues(self.fit, trainer, ends_steps)
         if has_own("on_train_epoch_start"):
             from lightning_fed.federation.trainer.start_hook_values import StartHookValues
 

@@ -1,4 +1,4 @@
-"""Warns if resuming loses a number that hooks have set at the end of an epoch, such as an annealed loss weight.
+"""Warns if resuming loses a number that hooks have set at the end of an epoch or a step, such as a loss weight.
 
 It is not restored: a stage or a best score may stand for other changes, which no checkpoint holds either.
 """
@@ -17,7 +17,7 @@ from lightning_fed.step_watchers.hook_results import attribute_numbers
 class EndHookValues:
     """A checkpoint holds the initial value of each such number, which a resumed fit must no longer have."""
 
-    def __init__(self, fit: Fit, trainer: Trainer) -> None:
+    def __init__(self, fit: Fit, trainer: Trainer, watches_steps: bool) -> None:
         self._fit, self._module, loop = fit, trainer.lightning_module, trainer.fit_loop
         self._resumed, fit.running.of_end_hooks = fit.running.of_end_hooks, {}
         self._at_start = self._numbers()
@@ -25,6 +25,8 @@ class EndHookValues:
         self._before: dict[str, float] = {}  # while such hooks run
         fit.patches.wrap(loop, "on_advance_end", self._run_hooks)
         fit.patches.wrap(loop.epoch_loop.val_loop, "on_run_end", self._run_hooks)
+        if watches_steps:
+            fit.patches.wrap(loop, "advance", self._run_epoch)
         fit.patches.wrap(loop, "setup_data", self._watch)  # which reloads the data
         fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._dump)
         self._first_step = fit.patches.enter_context(Patches())
@@ -41,8 +43,12 @@ class EndHookValues:
         self._warn()
         return self._watch(run)
 
-    def _watch(self, run: Callable[[], Any]) -> Any:
-        with Patch(self, "_before", self._numbers()):
+    def _run_epoch(self, run: Callable[[], Any]) -> Any:
+        """Only floats: checkpoints hold the modes that steps set, and integers mostly count for logs."""
+        return self._watch(run, {name: value for name, value in self._numbers().items() if type(value) is float})
+
+    def _watch(self, run: Callable[[], Any], before: dict[str, float] | None = None) -> Any:
+        with Patch(self, "_before", self._numbers() | self._before if before is None else before):
             result = run()
             self._compare()
         return result
@@ -68,7 +74,7 @@ class EndHookValues:
         now = self._numbers() if resumed else {}
         if names := [name for name, initial in resumed.items() if now.get(name) == initial == self._at_start.get(name)]:
             rank_zero_warn(
-                f"Hooks at the end of an epoch or a validation had changed {names[:5]}, or a reload of the data had. "
+                f"Hooks after a step, an epoch or a validation had changed {names[:5]}, or a reload of the data had. "
                 "As in plain Lightning, each starts from its initial value after resuming. If training or a metric "
                 "depends on it, use a buffer, or set it again in on_train_epoch_start."
             )
