@@ -151,7 +151,9 @@ def test_a_site_that_begins_idle_ends_at_the_same_global_step(alternates, steps,
         assert ranks.results() == {0: steps, 1: steps}
 
 
-@pytest.mark.parametrize("options", [{"strategy": "fedavg"}, {"strategy": "gossip", "rounds_per_epoch": 2}])
+@pytest.mark.parametrize(
+    "options", [{"strategy": "fedavg", "limit_val_batches": 0}, {"strategy": "gossip", "rounds_per_epoch": 2}]
+)
 def test_a_site_that_stops_alone_ends_the_fit_without_fault_tolerance_too(options, tmp_path):
     sites = {"clients": 2, "devices": 2, "data": "loaders", "sites": True, "stops_itself": "on_rank_1"}
     with ElasticRanks(2, stopped_fit, sites | options | {"max_epochs": 50}, tmp_path) as ranks:

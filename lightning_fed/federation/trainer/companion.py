@@ -208,11 +208,11 @@ class Companion(EngineCallback):
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         federation, ranks = self.federation, self.federation.ranks
         self.fit.running.take()
+        self._end_round(trainer)  # first, as at a site that has finished the round
         for extension in federation.extensions:
             extension.end_epoch(trainer)
         ranks.publish_training_logs(self.fit.joint_step.local.logs)
         self.fit.running.end_epoch()
-        self._end_round(trainer)
         if federation.consensus.is_stale or federation.joint_index:  # ended early; a save may have left a client bound
             self.fit.between_steps.before_validation()
             federation.consensus.refresh()
