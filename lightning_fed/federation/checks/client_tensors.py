@@ -11,10 +11,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.own_values import OwnValues
 from lightning_fed.federation.clients.places import CONTENTS
+from lightning_fed.federation.clients.united_values import is_number
 from lightning_fed.federation.clients.values import equal, named_tensors
 
 COMPARED = 8  # clients of a rank
@@ -23,26 +22,22 @@ IGNORE_FIRST = {"zero_", "fill_", "copy_", "__setitem__", "__set__", "detach", "
 IGNORE_FIRST |= {"__len__", "__get__", "zeros_like", "ones_like", "empty_like", "full_like", "new_zeros", "new_ones"}
 
 
-def watch_client_tensors(own: OwnValues, module: LightningModule, patches: Patches) -> None:
-    """Warn once for each attribute; the hook is watched only in epochs that leave such a tensor in another."""
-    known: set[str] = set()
-
-    def watched(hook: Callable[[], None]) -> None:
-        tensors = {name: tensor for name, tensor in of_one_client(own).items() if name.split("[")[0] not in known}
-        if not tensors:
-            return hook()
-        with Reads(tensors) as reads:
-            hook()
-        known.update(name.split("[")[0] for name in reads.names)
-        if reads.names:
-            warnings.warn(
-                f"on_train_epoch_end reads {', '.join(map(repr, sorted(reads.names)[:3]))}. Each client has its own, "
-                "and the hook sees only the first client's of its rank, but the mean of plain numbers. For a figure of "
-                "all clients, use a torchmetrics object, or a persistent buffer, which is averaged.",
-                stacklevel=1,
-            )
-
-    patches.wrap_hook(module, "on_train_epoch_end", watched)
+def watching_tensors(own: OwnValues, known: set[str], hook: Callable[[], Any]) -> Any:
+    """Run a hook, and warn of the attributes that are not yet ``known``; without any, it is not watched."""
+    tensors = {name: tensor for name, tensor in of_one_client(own).items() if name.split("[")[0] not in known}
+    if not tensors:
+        return hook()
+    with Reads(tensors) as reads:
+        result = hook()
+    known.update(name.split("[")[0] for name in reads.names)
+    if reads.names:
+        warnings.warn(
+            f"on_train_epoch_end reads {', '.join(map(repr, sorted(reads.names)[:3]))}. Each client has its own, "
+            "and the hook sees only the first client's of its rank, but the mean of plain numbers. For a figure of "
+            "all clients, use a torchmetrics object, or a persistent buffer, which is averaged.",
+            stacklevel=1,
+        )
+    return result
 
 
 def of_one_client(own: OwnValues) -> dict[str, Tensor]:
@@ -57,7 +52,7 @@ def of_one_client(own: OwnValues) -> dict[str, Tensor]:
         ]  # None: the start
         of_clients = [dict(named_tensors(own.value_of(client, name))) for client in owners]
         for path, tensor in named_tensors(place.get()):
-            if tensor.dim() and {equal(tensor, theirs.get(path)) for theirs in of_clients} == {True, False}:
+            if not is_number(tensor) and {equal(tensor, theirs.get(path)) for theirs in of_clients} == {True, False}:
                 found[name.removesuffix(CONTENTS) + path] = tensor
     return found
 

@@ -15,6 +15,7 @@ from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
+from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.second_pass import warn_if_maximized
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
@@ -63,10 +64,12 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
             MetricReads(module, hooks, lambda: federation.bank.bound, patches)
-        if is_in_use("on_train_epoch_end", module) and not (module._compiler_ctx or federation.algorithm.hides_clients):
-            from lightning_fed.federation.checks.client_tensors import watch_client_tensors
+        has_hooks = is_in_use("on_train_epoch_end", module) or is_in_use("on_validation_epoch_end", module)
+        has_hooks |= any(is_users(type(each).__module__) for each in vars(trainer)["callbacks"])
+        if has_hooks and not (module._compiler_ctx or federation.algorithm.hides_clients):
+            from lightning_fed.federation.checks.client_attributes import ClientAttributes
 
-            watch_client_tensors(federation.bank.own, module, patches)
+            ClientAttributes(federation.bank, module).install(patches)
         if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
             from lightning_fed.step_watchers.missing_updates import watch_missing_updates
 

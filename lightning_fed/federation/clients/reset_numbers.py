@@ -61,7 +61,7 @@ class ResetNumbers:
         rank_zero_warn(
             f"An epoch hook resets {names}. Each client counts in its own copy, so the hook saw the mean over clients "
             "and not their total. If it needs figures of all clients, use torchmetrics.SumMetric for a count or "
-            "torchmetrics.MeanMetric for an average, as an attribute of the module. A ratio of two such sums is right."
+            "torchmetrics.MeanMetric for an average, as an attribute of the module. A ratio of two means is right."
         )
 
 

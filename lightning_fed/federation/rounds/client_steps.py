@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from itertools import count
 from typing import Any
 
 import torch
@@ -18,6 +19,8 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.rounds.metric_states import MetricStates, value_here
+
+WATCHED_BATCHES = 8  # of a Trainer call
 
 
 class ClientSteps:
@@ -33,6 +36,7 @@ class ClientSteps:
         self.metrics = MetricStates(module, pools=federation.policy.evaluate in ("personal", "clients"))
         self.loaders_of: dict[str, set[str]] = {}  # see `ClientLogs`
         self._logs: dict[int, ClientLogs] = {}
+        self._batches = count()
         self._samples: Counter[int] = Counter()  # of the current loader, by client
         self._models: Tensor | None = None  # of clients, where an algorithm has others than the rows
 
@@ -49,15 +53,21 @@ class ClientSteps:
             self._warn_of_swap()
         with self._restored(clients[0]):
             for client in clients:
-                self.client = client
+                is_watched = client == clients[0] and next(self._batches) < WATCHED_BATCHES
+                self.client, call = client, self._call_watched if is_watched else self._call
                 with self._shown(client), self._logging(client, step.args[0], suffix):
-                    output = self._call(step, client)
+                    output = call(step, client)
         if self.federation.policy.evaluate != "both":
             together = ClientLogs(self.module, on_step=False, on_epoch=True)
             for client in clients:
                 together.take_step_of(self._logs[client], client)
             together.publish_step()
         return output
+
+    def _call_watched(self, step: partial[Any], client: int) -> Any:
+        from lightning_fed.federation.checks.evaluation_sums import watching_sums
+
+        return watching_sums(self.module, self.federation.policy.evaluate, partial(self._call, step, client))
 
     def _warn_of_swap(self) -> None:
         federation = self.federation

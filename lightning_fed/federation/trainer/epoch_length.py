@@ -69,7 +69,15 @@ class EpochLength:
                 "schedule that divides by that number depends on how often clients are fine-tuned.",
                 stacklevel=1,
             )
-        return self.steps() if steps == inf else steps
+        steps = self.steps() if steps == inf else steps
+        hook = None if is_compiling() else self._trainer.lightning_module._current_fx_name
+        if hook == "on_train_epoch_end" and self._federation.bank.own.num_results() > steps:
+            warnings.warn(
+                f"{hook} reads the number of Trainer steps in an epoch, but the module's lists hold the outputs of "
+                "several clients per step. For a mean, divide by the length of the list.",
+                stacklevel=1,
+            )
+        return steps
 
     def steps(self) -> float:
         """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""

@@ -1,0 +1,124 @@
+"""Notices an epoch hook that reads an attribute in which clients differ, and so gets their mean or one client's value.
+
+Tensors have a more precise check, in ``client_tensors.py``.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial, partialmethod
+from inspect import getattr_static
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checks.client_tensors import COMPARED, watching_tensors
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.values import atoms_of, equal
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.module_state.shared_values import is_users
+
+HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
+MEAN, FIRST = "their mean", "only one client's"
+
+
+class ClientAttributes:
+    """Warns once for each attribute of the module or a layer."""
+
+    def __init__(self, bank: ClientBank, module: LightningModule) -> None:
+        self._bank, self._module = bank, module
+        self._known, self._known_tensors = set[str](), set[str]()
+
+    def install(self, patches: Patches) -> None:
+        loop = self._module.trainer.fit_loop
+        for name, place in zip(HOOKS, [(loop, "on_advance_end"), (loop.epoch_loop.val_loop, "on_run_end")]):
+            patches.wrap(*place, partial(self._with_callbacks, name))
+            if is_in_use(name, self._module):
+                patches.wrap(self._module, name, partial(self._run_hook, name))
+
+    def _with_callbacks(self, name: str, run: Callable[[], Any]) -> Any:
+        """Patches their classes, since a callback may save all of its attributes."""
+
+        def watched(callback: Any, hook: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
+            return self._run_hook(name, hook, callback, *args, **kwargs)
+
+        with Patches() as patches:
+            for kind in {*map(type, vars(self._module.trainer)["callbacks"])}:
+                if isinstance(hook := getattr_static(kind, name, None), FunctionType) and is_users(hook.__module__):
+                    patches.set(kind, name, partialmethod(watched, hook))
+            return run()
+
+    def _run_hook(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        run: Callable[[], Any] = partial(hook, *args, **kwargs)
+        if self._module._current_fx_name != name or self._module.trainer.sanity_checking:
+            return run()
+        if name == "on_train_epoch_end":
+            run = partial(watching_tensors, self._bank.own, self._known_tensors, run)
+        return self._watch(run)
+
+    def _watch(self, hook: Callable[[], Any]) -> Any:
+        read: set[str] = set()
+        shown = {self._attribute_of(path): kind for path, kind in self._unequal()}
+        with Patches() as patches:
+            for name in shown.keys() - self._known:
+                path, _, key = name.rpartition(".")
+                watch_attribute(self._module.get_submodule(path), key, partial(read.add, name), patches)
+            result = hook()
+        self._known |= read
+        for name in sorted(read)[:3]:
+            warnings.warn(
+                f"An epoch hook uses {name!r}. Each client has its own, and the hook sees {shown[name]}. For a total "
+                "or another figure of all clients, use a torchmetrics object, or append to a list.",
+                stacklevel=1,
+            )
+        return result
+
+    def _attribute_of(self, path: str) -> str:
+        """The path of the layer's attribute through which a value is reached."""
+        layer: Any = self._module
+        keys = re.split(r"[.[#]", path)
+        for number, key in enumerate(keys):
+            if (layer := layer._modules.get(key)) is None:
+                return ".".join(keys[: number + 1])
+        return path
+
+    def _unequal(self) -> Iterator[tuple[str, str]]:
+        """The paths of values in which clients differ, each with what the module shows there."""
+        bank, own = self._bank, self._bank.own
+        yield from ((path, MEAN) for path, numbers in own._numbers.items() if len({*numbers}) > 1)
+        owners = [*own.clients[:COMPARED], *[None] * (len(own.clients) == 1)]  # None: the start
+        for name in own.places.keys() - own.results().keys():
+            place = own.places[name]
+            atoms = atoms_of(place.get(), own.detector.common)
+            if isinstance(place.stored, deque) or any(isinstance(atom, (np.ndarray, np.integer)) for atom in atoms):
+                values = [own.value_of(client, name) for client in owners]
+                if not all(equal(values[0], other) for other in values[1:]):
+                    yield name, FIRST
+        sizes = [layer.size for layer in bank.counter_layers]
+        for layer, columns in zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1) if sizes else ()):
+            if "num_batches_tracked" not in layer.name and (columns != columns[:1]).any():
+                yield layer.name, FIRST
+
+
+def watch_attribute(layer: nn.Module, key: str, notify: Callable[[], None], patches: Patches) -> None:
+    """Report reads by user code. The property is on the class, so that copies of the layer stay ordinary."""
+
+    def read(self: nn.Module) -> Any:
+        if not torch.compiler.is_compiling() and self is layer and is_users(sys._getframe(1).f_globals.get("__name__")):
+            notify()
+        return vars(self)[key] if key in vars(self) else self.__getattr__(key)
+
+    def write(self: nn.Module, value: Any) -> None:
+        vars(self)[key] = value
+
+    if hasattr(layer, key) and not hasattr(type(layer), key):
+        patches.set(type(layer), key, property(read, write, lambda self: vars(self).pop(key)))

@@ -1,0 +1,111 @@
+"""An epoch's figure that the module computes by hand either equals that of plain Lightning, or gets a warning."""
+
+import copy
+from collections import deque
+
+import numpy as np
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import Callback, LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+DATA = torch.arange(1.0, 13)[:, None]
+# The initial value, what a step adds, and how a hook reads the total.
+SUMS = {
+    "float": (0.0, lambda x: x.sum().item(), float),
+    "integer tensor": (0, lambda x: x.long().sum(), float),
+    "integer buffer": (torch.nn.Buffer(torch.tensor(0)), lambda x: x.long().sum(), float),
+    "numpy integer": (0, lambda x: x.long().numpy().sum(), float),
+    "array": (np.zeros(2), torch.Tensor.numpy, np.sum),
+    "tensor": (torch.zeros(2), torch.clone, torch.sum),
+    "window": (deque(maxlen=100), torch.Tensor.tolist, sum),
+    "list": ([], torch.Tensor.tolist, sum),
+}
+
+
+class Sums(LightningModule):
+    def __init__(self, name, in_training=True):
+        super().__init__()
+        self.net, self.in_training = torch.nn.Linear(1, 1), in_training
+        self.total, self.term, self.read = copy.deepcopy(SUMS[name])
+
+    def training_step(self, x):
+        if self.training == self.in_training:
+            self.total += self.term(x[:, 0])
+        return self.net(x).mean()
+
+    validation_step = training_step
+
+    def report(self):
+        self.result = float(self.read(self.total))
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+class AfterTraining(Sums):
+    on_train_epoch_end = Sums.report
+
+
+class AfterValidation(Sums):
+    on_validation_epoch_end = Sums.report
+
+
+class Reports(Callback):
+    def on_train_epoch_end(self, trainer, module):
+        module.report()
+
+
+class ByCallback(Sums):
+    def configure_callbacks(self):
+        return Reports()
+
+
+def fit(module, **options):
+    trainer = silent_trainer(FedAvgStrategy(**options), max_epochs=1, num_sanity_val_steps=0)
+    trainer.fit(module, ClientLoaders([DATA[:4], DATA[4:]], batch_size=2), DataLoader(DATA, 2))
+    return module
+
+
+def has_warned(recwarn):
+    return any("'total'" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize("kind", [AfterTraining, ByCallback])
+@pytest.mark.parametrize("name", SUMS)
+def test_a_sum_over_training_steps(name, kind, recwarn):
+    assert (fit(kind(name)).result != 78) == has_warned(recwarn) == (name != "list")
+    assert not hasattr(kind, "total")
+
+
+def test_a_validation_hook_that_reports_on_training(recwarn):
+    assert fit(AfterValidation("float")).result == 39 and has_warned(recwarn)
+
+
+@pytest.mark.parametrize("name", SUMS)
+def test_a_hook_that_only_copies_the_module_gets_no_attribute_warning(name, recwarn):
+    class Copies(Sums):
+        def on_train_epoch_end(self):
+            assert type(copy.deepcopy(self).total) is not property
+
+    fit(Copies(name))
+    assert not any("An epoch hook uses" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "clients"])
+@pytest.mark.parametrize("name", [name for name in SUMS if name not in ("list", "window")])
+def test_a_sum_over_validation_steps(name, evaluate, recwarn):
+    result = fit(AfterValidation(name, in_training=False), evaluate=evaluate).result
+    assert (result != 78) == has_warned(recwarn) == (evaluate == "clients")
+
+
+@pytest.mark.parametrize("steps", [lambda t: t.num_training_batches, lambda t: len(t.train_dataloader)])
+def test_a_list_that_is_divided_by_the_trainers_steps(steps):
+    module = AfterTraining("list")
+    module.read = lambda values: sum(values) / steps(module.trainer)
+    with pytest.warns(UserWarning, match="divide by the length of the list"):
+        fit(module)
