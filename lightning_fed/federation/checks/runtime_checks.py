@@ -116,41 +116,6 @@ def warn_of_stale_averages(federation: Federation) -> None:
         )
 
 
-def warn_of_unequal_replicas(federation: Federation) -> None:
-    """Warn if ranks that each compute the same model no longer agree; a collective call."""
-    ranks, bank = federation.ranks, federation.bank
-    if ranks.world_size == 1:
-        return
-
-    def norm_of(vector: torch.Tensor) -> float:
-        return float(federation.over_shards(vector.norm(dtype=torch.float64).square()).sqrt())
-
-    def differs(vector: torch.Tensor) -> bool:
-        norms = ranks.gather_plain(norm_of(vector))
-        return bool(max(norms) - min(norms) > 1e-7 * max(norms))
-
-    if bank.one_model and differs(bank.rows.matrix[0]):
-        rank_zero_warn(
-            f"The ranks' weights differ, because {type(federation.algorithm).__name__} exchanges only gradients "
-            "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
-            "Change all weights alike on every rank, or use FedEControlStrategy."
-        )
-    if not bank.one_model and ranks.replicas is not None:
-        mine = [federation.exchange.host, norm_of(bank.rows.matrix[:1])]
-        last = dict(norms := ranks.site.gather_plain(mine))
-        if any(abs(norm - last[host]) > 1e-6 * norm for host, norm in norms):
-            rank_zero_warn(
-                "The ranks' weights differ within a client, because they exchange only gradients and a step has "
-                "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
-                "client, or set ranks_per_client=1."
-            )
-    if (method := federation.single_step_required_by) and differs(bank.consensus[0][: bank.num_shared]):
-        rank_zero_warn(
-            f"The ranks' weights differ after the aggregation. {method} assumes that all clients use the rank's "
-            "own learning rates and momentum. Use the same ones on all ranks and sites."
-        )
-
-
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:
     """Raise a ValueError if ``accumulate_grad_batches`` is no longer the value that the rounds were planned with."""
     work = federation.sampler.work

@@ -21,7 +21,6 @@ from lightning_fed.federation.checks.runtime_checks import (
     warn_of_late_buffers,
     warn_of_stale_averages,
     warn_of_unequal_counts,
-    warn_of_unequal_replicas,
     warn_of_unset_buffers,
 )
 from lightning_fed.federation.data.training_data import set_up_whole
@@ -221,7 +220,10 @@ class Companion(EngineCallback):
         warn_of_late_buffers(federation)
         warn_of_kept_state(federation)
         warn_of_stale_averages(federation)
-        warn_of_unequal_replicas(federation)
+        if ranks.world_size > 1:
+            from lightning_fed.federation.checks.replica_drift import warn_of_unequal_replicas
+
+            warn_of_unequal_replicas(federation)
         federation.position.begin_epoch(federation.round)
         federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.
