@@ -65,7 +65,7 @@ class ClientSteps:
         return output
 
     def _call_watched(self, step: partial[Any], client: int) -> Any:
-        from lightning_fed.federation.checks.evaluation_sums import watching_sums
+        from lightning_fed.federation.rounds.evaluation_sums import watching_sums
 
         return watching_sums(self.module, self.federation.policy.evaluate, partial(self._call, step, client))
 
