@@ -32,3 +32,11 @@ def count(folder, epochs, path=None):
 def test_it_covers_the_whole_resumed_epoch(step, epochs, tmp_path, recwarn):
     assert count(tmp_path, epochs) == count(tmp_path, epochs, tmp_path / f"step={step}.ckpt") == 6
     assert any("lacks 'samples'" in str(each.message) for each in recwarn) == (step == 3)
+
+
+def test_a_state_without_a_reduction_restarts_with_a_warning(tmp_path, monkeypatch):
+    add = SumMetric.add_state
+    monkeypatch.setattr(SumMetric, "add_state", lambda self, name, default, **_: add(self, name, default))
+    assert count(tmp_path, 1) == 6
+    with pytest.warns(UserWarning, match="lacks the steps before the checkpoint"):
+        assert count(tmp_path, 1, tmp_path / "step=2.ckpt") == 1

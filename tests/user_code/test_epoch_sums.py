@@ -86,14 +86,27 @@ def test_a_validation_hook_that_reports_on_training(recwarn):
     assert fit(AfterValidation("float")).result == 39 and has_warned(recwarn)
 
 
-@pytest.mark.parametrize("name", SUMS)
-def test_a_hook_that_only_copies_the_module_gets_no_attribute_warning(name, recwarn):
-    class Copies(Sums):
-        def on_train_epoch_end(self):
-            assert type(copy.deepcopy(self).total) is not property
+@pytest.mark.parametrize("name", ["float", "integer buffer"])
+@pytest.mark.parametrize(
+    "convert",
+    [
+        copy.deepcopy,
+        LightningModule.to_torchscript,
+        lambda module: module.to_torchscript(method="trace", example_inputs=DATA),
+        lambda module: torch.export.export(module, (DATA,)).module(),
+        lambda module: torch.compile(module.forward, backend="eager", fullgraph=True),
+    ],
+    ids=["copy", "script", "trace", "export", "compile"],
+)
+def test_a_hook_can_convert_a_module_whose_attribute_is_watched(convert, name):
+    class Converts(Sums):
+        def forward(self, x):
+            return x * self.total
 
-    fit(Copies(name))
-    assert not any("An epoch hook uses" in str(each.message) for each in recwarn)
+        def on_train_epoch_end(self):
+            self.result = convert(self)(DATA)[0].item()
+
+    assert fit(Converts(name)).result == (39 if name == "float" else 10)
 
 
 @pytest.mark.parametrize("evaluate", ["consensus", "clients"])

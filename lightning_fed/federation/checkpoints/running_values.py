@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 from torchmetrics import Metric
 
-from lightning_fed._lightning import Callback, LightningModule
+from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.clients.placement import moved
 
@@ -106,11 +106,14 @@ class RunningValues:
 
         With that of several ranks, if they were more than now.
         """
+        is_late = not self._of_interrupted_run
         while self._of_interrupted_run:
             self._add(self._of_interrupted_run.pop(0))
         metrics = dict(self._metrics() if self._waiting else ())
         for name, state in self._waiting:
-            if name in metrics:
+            if name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
+                rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
+            elif name in metrics:
                 add_state(metrics[name], state)
         self._waiting = [(name, state) for name, state in self._waiting if name not in metrics]
 

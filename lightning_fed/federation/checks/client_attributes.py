@@ -32,7 +32,7 @@ MEAN, FIRST = "their mean", "only one client's"
 
 
 class ClientAttributes:
-    """Warns once for each attribute of the module or a layer."""
+    """Warns once for each attribute of the module; those of its layers are not watched."""
 
     def __init__(self, bank: ClientBank, module: LightningModule) -> None:
         self._bank, self._module = bank, module
@@ -67,11 +67,11 @@ class ClientAttributes:
 
     def _watch(self, hook: Callable[[], Any]) -> Any:
         read: set[str] = set()
-        shown = {self._attribute_of(path): kind for path, kind in self._unequal()}
+        module, shown = self._module, {re.split(r"[.[#]", path)[0]: kind for path, kind in self._unequal()}
         with Patches() as patches:
-            for name in shown.keys() - self._known:
-                path, _, key = name.rpartition(".")
-                watch_attribute(self._module.get_submodule(path), key, partial(read.add, name), patches)
+            for name in shown.keys() & {*vars(module), *module._buffers} - self._known:
+                if not hasattr(type(module), name):
+                    patches.set(type(module), name, WatchedAttribute(name, read))
             result = hook()
         self._known |= read
         for name in sorted(read)[:3]:
@@ -81,15 +81,6 @@ class ClientAttributes:
                 stacklevel=1,
             )
         return result
-
-    def _attribute_of(self, path: str) -> str:
-        """The path of the layer's attribute through which a value is reached."""
-        layer: Any = self._module
-        keys = re.split(r"[.[#]", path)
-        for number, key in enumerate(keys):
-            if (layer := layer._modules.get(key)) is None:
-                return ".".join(keys[: number + 1])
-        return path
 
     def _unequal(self) -> Iterator[tuple[str, str]]:
         """The paths of values in which clients differ, each with what the module shows there."""
@@ -109,16 +100,21 @@ class ClientAttributes:
                 yield layer.name, FIRST
 
 
-def watch_attribute(layer: nn.Module, key: str, notify: Callable[[], None], patches: Patches) -> None:
-    """Report reads by user code. The property is on the class, so that copies of the layer stay ordinary."""
+class WatchedAttribute:
+    """Adds its name to ``read`` when user code reads it. TorchScript would try to compile a ``property``."""
 
-    def read(self: nn.Module) -> Any:
-        if not torch.compiler.is_compiling() and self is layer and is_users(sys._getframe(1).f_globals.get("__name__")):
-            notify()
-        return vars(self)[key] if key in vars(self) else self.__getattr__(key)
+    def __init__(self, name: str, read: set[str]) -> None:
+        self._name, self._read = name, read
 
-    def write(self: nn.Module, value: Any) -> None:
-        vars(self)[key] = value
+    def __get__(self, module: nn.Module | None, kind: type | None = None) -> Any:
+        if module is None:
+            return self
+        if not torch.compiler.is_compiling() and is_users(sys._getframe(1).f_globals.get("__name__")):
+            self._read.add(self._name)
+        return module.__dict__[self._name] if self._name in module.__dict__ else module.__getattr__(self._name)
 
-    if hasattr(layer, key) and not hasattr(type(layer), key):
-        patches.set(type(layer), key, property(read, write, lambda self: vars(self).pop(key)))
+    def __set__(self, module: nn.Module, value: Any) -> None:
+        module.__dict__[self._name] = value
+
+    def __delete__(self, module: nn.Module) -> None:
+        del module.__dict__[self._name]

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
@@ -36,7 +35,7 @@ class ClientSteps:
         self.metrics = MetricStates(module, pools=federation.policy.evaluate in ("personal", "clients"))
         self.loaders_of: dict[str, set[str]] = {}  # see `ClientLogs`
         self._logs: dict[int, ClientLogs] = {}
-        self._batches = count()
+        self._watches_left = WATCHED_BATCHES
         self._samples: Counter[int] = Counter()  # of the current loader, by client
         self._models: Tensor | None = None  # of clients, where an algorithm has others than the rows
 
@@ -53,7 +52,7 @@ class ClientSteps:
             self._warn_of_swap()
         with self._restored(clients[0]):
             for client in clients:
-                is_watched = client == clients[0] and next(self._batches) < WATCHED_BATCHES
+                is_watched = client == clients[0] and self._watches_left
                 self.client, call = client, self._call_watched if is_watched else self._call
                 with self._shown(client), self._logging(client, step.args[0], suffix):
                     output = call(step, client)
@@ -67,6 +66,7 @@ class ClientSteps:
     def _call_watched(self, step: partial[Any], client: int) -> Any:
         from lightning_fed.federation.rounds.evaluation_sums import watching_sums
 
+        self._watches_left -= 1
         return watching_sums(self.module, self.federation.policy.evaluate, partial(self._call, step, client))
 
     def _warn_of_swap(self) -> None:

@@ -171,10 +171,10 @@ class ModuleHooks:
         self.note_shared()
 
     def note_shared(self, hook: str = END) -> None:
-        """Record the clipping limit, and in some steps the numbers that user code has added to parameter groups."""
+        """Record the clipping limit, and in two rounds the numbers that user code has added to parameter groups."""
         if isinstance(limit := self.module.trainer.gradient_clip_val, float):
             self._shared.setdefault((hook, "trainer.gradient_clip_val"), set()).add(limit)
-        for name, value in self.local.bank.training.entries.added_numbers() if self.local.bank.own.compares_all else ():
+        for name, value in self.local.bank.training.entries.added_numbers() if self.local.federation.round < 2 else ():
             self._shared.setdefault((hook, name), set()).add(value)
 
     def call_end(self, outputs: Any, part: ClientBatch) -> None:

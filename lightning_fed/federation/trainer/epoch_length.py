@@ -70,7 +70,7 @@ class EpochLength:
                 stacklevel=1,
             )
         steps = self.steps() if steps == inf else steps
-        hook = None if is_compiling() else self._trainer.lightning_module._current_fx_name
+        hook = not is_compiling() and self._federation.num_clients > 1 and self._trainer.model._current_fx_name
         if hook == "on_train_epoch_end" and self._federation.bank.own.num_results() > steps:
             warnings.warn(
                 f"{hook} reads the number of Trainer steps in an epoch, but the module's lists hold the outputs of "
