@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Hashable, MutableMapping
+from collections.abc import Collection, Hashable, Iterable, MutableMapping
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice, repeat
 from types import MethodType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -100,7 +100,7 @@ class Snapshot:
             self._add_module(value, depth)
         elif isinstance(value, dict):
             self.add_dict(value)
-            self._add_entries(value.values(), name, depth)
+            self._add_entries(value.values(), name, depth, value.keys())
         elif isinstance(value, tuple):
             self._add_entries(value, name, depth)
         elif isinstance(value, (deque, set)):
@@ -142,11 +142,11 @@ class Snapshot:
             new._add_leaf(*leaf)
         return new
 
-    def _add_entries(self, entries: Collection[Any], name: Hashable, depth: int) -> None:
+    def _add_entries(self, entries: Collection[Any], name: Hashable, depth: int, keys: Iterable[Any] = ()) -> None:
         entries = [*islice(entries, MAX_ENTRIES + 1)]  # a subclass of tuple may refuse `len`, as e3nn's do
         if len(entries) <= MAX_ENTRIES and not IMMUTABLE.issuperset(map(type, entries)):
-            for entry in entries:
-                self.add(entry, name, depth + 1)
+            for entry, key in zip(entries, chain(keys, repeat(None))):  # one list may grow, but not its neighbors
+                self.add(entry, name and (name, key if type(key) is str else None), depth + 1)
 
     def _add_module(self, module: nn.Module, depth: int) -> None:
         for store in stores_of(module):

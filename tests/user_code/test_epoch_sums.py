@@ -10,7 +10,7 @@ from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
 from torch.utils.data import DataLoader
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.data import ClientLoaders
 
 DATA = torch.arange(1.0, 13)[:, None]
@@ -65,8 +65,8 @@ class ByCallback(Sums):
         return Reports()
 
 
-def fit(module, **options):
-    trainer = silent_trainer(FedAvgStrategy(**options), max_epochs=1, num_sanity_val_steps=0)
+def fit(module, strategy=FedAvgStrategy, **options):
+    trainer = silent_trainer(strategy(**options), max_epochs=1, num_sanity_val_steps=0)
     trainer.fit(module, ClientLoaders([DATA[:4], DATA[4:]], batch_size=2), DataLoader(DATA, 2))
     return module
 
@@ -122,3 +122,20 @@ def test_a_list_that_is_divided_by_the_trainers_steps(steps):
     module.read = lambda values: sum(values) / steps(module.trainer)
     with pytest.warns(UserWarning, match="divide by the length of the list"):
         fit(module)
+
+
+@pytest.mark.parametrize("options", [{"strategy": DFedSAMStrategy}, {"evaluate": "both"}])
+def test_extra_passes_add_nothing_to_nested_lists(options):
+    class Nests(Sums):
+        def training_step(self, x):
+            self.total["all"].append(0)
+            self.total["by mode"][self.training].extend(x[:, 0].tolist())
+            return self.net(x).mean()
+
+        validation_step = training_step
+
+        def on_train_epoch_end(self):
+            self.result = [*map(sum, self.total["by mode"])]
+
+    (module := Nests("list")).total = {"all": [], "by mode": [[], []]}
+    assert fit(module, **options).result == [78, 78]
