@@ -6,11 +6,16 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from torch import Tensor
-from torchmetrics import Metric
+from torchmetrics import Metric, MetricCollection
 
 from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.clients.values import is_container
+from lightning_fed.module_state.objects import parts_in
+from lightning_fed.module_state.snapshot import INTERNAL
+
+MAX_HELD = 64  # entries of a collection that is searched for metrics
 
 
 class EpochSums(ABC):
@@ -131,8 +136,12 @@ class RunningValues:
                 callback.add_running_sums(values["callbacks"][callback.state_key])
 
     def _metrics(self) -> list[tuple[str, Metric]]:
-        """The module's torchmetrics objects, by name."""
-        return [(name, part) for name, part in self.module.named_modules() if isinstance(part, Metric)]
+        """The module's torchmetrics objects by name, also those in its short dictionaries and lists."""
+        held = {key: value for key, value in vars(self.module).items() if key not in INTERNAL}
+        parts = parts_in(held, lambda part: part is held or (is_container(part) and len(part) <= MAX_HELD), 4)
+        roots = [(str(keys), part) for keys, part in parts if isinstance(part, (Metric, MetricCollection))]
+        named = [each for path, root in [("", self.module), *roots] for each in root.named_modules(prefix=path)]
+        return [*{id(part): (name, part) for name, part in reversed(named) if isinstance(part, Metric)}.values()]
 
     def _summing_callbacks(self) -> list[EpochSums]:
         callbacks: list[Callback] = self.module.trainer.callbacks  # type: ignore[attr-defined]

@@ -22,9 +22,7 @@ class GlobalModelValues:
     """
 
     def __init__(self, module: nn.Module, logs: ClientLogs) -> None:
-        self._logs = logs
-        self._metrics = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
-        self._collections = [part for part in module.modules() if isinstance(part, MetricCollection)]
+        self._module, self._logs = module, logs
         self._entries: Logs = {}
         self._copies: dict[str, Metric | None] = {}
         self._current: tuple[int, str] | None = None  # the client, and the suffix of its loader
@@ -35,7 +33,9 @@ class GlobalModelValues:
         """Around a step on this client's data."""
         if (client, suffix) != self._current:
             self.end_client()
-            self._current = client, suffix
+            self._current, parts = (client, suffix), dict(self._module.named_modules())
+            self._metrics = {name: part for name, part in parts.items() if isinstance(part, Metric)}
+            self._collections = [part for part in parts.values() if isinstance(part, MetricCollection)]
         updates: dict[int, list[Any]] = {id(metric): [] for metric in self._metrics.values()}
         with ExitStack() as stack:
             stack.enter_context(Patch(self._logs, "also_into", self._entries))

@@ -25,10 +25,14 @@ class MetricStates:
     """
 
     def __init__(self, module: nn.Module, pools: bool) -> None:
-        self._all = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
-        self.pools = pools
+        self._module, self.pools = module, pools
         self._logged: set[str | None] = set()
-        self._states: dict[int, dict[str, dict[str, Any]]] = defaultdict(dict)
+        self._states: dict[int, dict[int, tuple[Metric, dict[str, Any]]]] = defaultdict(dict)  # by client and id
+
+    @property
+    def _all(self) -> dict[str, Metric]:
+        """Hooks and steps may create or replace some, as ``MetricTracker.increment`` does."""
+        return {name: part for name, part in self._module.named_modules() if isinstance(part, Metric)}
 
     @contextmanager
     def of_client(self, client: int, logs: ClientLogs) -> Iterator[None]:
@@ -50,15 +54,17 @@ class MetricStates:
     @contextmanager
     def swapped(self, client: int) -> Iterator[None]:
         """Inside, the metrics have the state of this client, and their updates are not pooled."""
-        own, shared = self._states[client], {name: metric_state(metric) for name, metric in self._all.items()}
-        for name, metric in self._all.items():
-            vars(metric).update(own.get(name) or fresh_state(metric))
+        own, shared = self._states[client], {id(each): (each, metric_state(each)) for each in self._all.values()}
+        for key, (metric, _) in shared.items():
+            vars(metric).update(own[key][1] if key in own else fresh_state(metric))
         try:
             yield
         finally:
-            for name, metric in self._all.items():
-                own[name] = metric_state(metric)
-                vars(metric).update(shared[name])
+            for new in (each for each in self._all.values() if id(each) not in shared):
+                shared[id(new)] = new, new._copy_state_dict() if self.pools else fresh_state(new)
+            for key, (metric, state) in shared.items():
+                own[key] = metric, metric_state(metric)
+                vars(metric).update(state)
 
     def may_read_model(self) -> bool:
         """False if the metrics hold neither a network nor user code, so that no model has to be bound for them."""
