@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
-from lightning_fed._lightning import StochasticWeightAveraging, Trainer
+from lightning_fed._lightning import StochasticWeightAveraging, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.federation import Federation
 
 
@@ -55,3 +57,14 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
     patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", check_sanity)
     patches.wrap(trainer.fit_loop, "on_run_start", start_fit)
     patches.wrap(trainer.fit_loop, "setup_data", setup_data)
+
+
+def drop_missing_metrics(values: RunningValues) -> None:
+    """No step is left in this epoch that could create them."""
+    for name, entry in [*values.logs.entries.items()]:
+        try:
+            if entry.metric_attribute:
+                attrgetter(entry.metric_attribute)(values.module)
+        except AttributeError:
+            del values.logs.entries[name]
+            rank_zero_warn(f"The resumed epoch lacks {name!r}, whose metric a step has created. Create it in __init__.")

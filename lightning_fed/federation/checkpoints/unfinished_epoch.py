@@ -12,9 +12,7 @@ are kept.
 
 from __future__ import annotations
 
-from operator import attrgetter
-
-from lightning_fed._lightning import _FitLoop, _ProcessedTracker, rank_zero_warn
+from lightning_fed._lightning import _FitLoop, _ProcessedTracker
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 
 # Of an ordinary checkpoint: ``trainer.callback_metrics`` when it was saved.
@@ -44,6 +42,8 @@ def finish_epoch(values: RunningValues) -> None:
         begin_whole_epoch(fit_loop)  # saved after the fit; under max_steps Lightning would skip the next epoch
     if not (epoch_loop.restarted_on_train_batch_end and epoch_loop.batch_progress.is_last_batch):
         return
+    from lightning_fed.federation.checkpoints.resumed_epoch import drop_missing_metrics
+
     begin_whole_epoch(fit_loop)
     # From here on as in an epoch's last `on_train_batch_end`, and after it.
     trainer._logger_connector.on_batch_start(None)
@@ -58,17 +58,6 @@ def finish_epoch(values: RunningValues) -> None:
     epoch_loop.on_advance_end(fit_loop._data_fetcher)
     drop_missing_metrics(values)
     fit_loop.on_advance_end()
-
-
-def drop_missing_metrics(values: RunningValues) -> None:
-    """No step is left in this epoch that could create them."""
-    for name, entry in [*values.logs.entries.items()]:
-        try:
-            if entry.metric_attribute:
-                attrgetter(entry.metric_attribute)(values.module)
-        except AttributeError:
-            del values.logs.entries[name]
-            rank_zero_warn(f"The resumed epoch lacks {name!r}, whose metric a step has created. Create it in __init__.")
 
 
 def forget_begin(fit_loop: _FitLoop) -> None:
