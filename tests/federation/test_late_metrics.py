@@ -5,7 +5,7 @@ import torch
 from federations import silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel
-from torchmetrics import MeanMetric, SumMetric
+from torchmetrics import MeanMetric, Metric, SumMetric
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -18,6 +18,18 @@ class CountsSamples(BoringModel):
         self.samples.update(len(batch))
         self.log("samples", self.samples, on_step=False, on_epoch=True, metric_attribute="samples")
         return super().training_step(batch, batch_idx)
+
+
+class Collects(Metric):
+    def __init__(self):
+        super().__init__()
+        self.add_state("records", [])
+
+    def update(self, value):
+        self.records.append({"value": value})
+
+    def compute(self):
+        return len(self.records)
 
 
 def count(folder, epochs, path=None, kind=CountsSamples):
@@ -42,10 +54,16 @@ def test_a_state_without_a_reduction_restarts_with_a_warning(tmp_path, monkeypat
         assert count(tmp_path, 1, tmp_path / "step=2.ckpt") == 1
 
 
-def test_a_metric_in_a_plain_dictionary_resumes(tmp_path):
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_a_metric_in_a_plain_dictionary_resumes(by_hand, tmp_path):
     class HoldsMetric(BoringModel):
         def setup(self, stage):
-            self.metrics = {"train": [SumMetric()]}
+            self.metrics = {"train": [SumMetric()], "other": Collects()}
+            self.metrics["other"].update(lambda: None)
+
+        def on_load_checkpoint(self, checkpoint):
+            if by_hand:
+                self.metrics["train"][0].update(5)
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
             self.metrics["train"][0].update(len(batch))
@@ -54,6 +72,21 @@ def test_a_metric_in_a_plain_dictionary_resumes(tmp_path):
             self.log("samples", self.metrics["train"][0].compute())
 
     assert count(tmp_path, 1, None, HoldsMetric) == count(tmp_path, 1, tmp_path / "step=2.ckpt", HoldsMetric) == 6
+
+
+def test_a_metric_may_collect_unhashable_values(tmp_path):
+    class Records(BoringModel):
+        def setup(self, stage):
+            self.records = Collects()
+
+        def on_train_batch_end(self, *_):
+            self.records.update(1)
+
+        def on_train_epoch_end(self):
+            self.log("samples", float(self.records.compute()))
+            self.records.reset()
+
+    assert count(tmp_path, 1, None, Records) == count(tmp_path, 1, tmp_path / "step=2.ckpt", Records) == 6
 
 
 def scores(evaluate, hook, epochs):

@@ -11,10 +11,11 @@ from torchmetrics import Metric, MetricCollection
 from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.clients.placement import moved
-from lightning_fed.federation.clients.values import is_container
-from lightning_fed.module_state.objects import parts_in
+from lightning_fed.federation.clients.values import atoms_of, is_container
+from lightning_fed.module_state.objects import parts_in, walk
 from lightning_fed.module_state.snapshot import INTERNAL
 
+HELD = "held in "  # precedes the keys of a metric that is no submodule
 MAX_HELD = 64  # entries of a collection that is searched for metrics
 
 
@@ -115,10 +116,11 @@ class RunningValues:
         while self._of_interrupted_run:
             self._add(self._of_interrupted_run.pop(0))
         metrics = dict(self._metrics() if self._waiting else ())
+        restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
         for name, state in self._waiting:
             if name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
                 rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
-            elif name in metrics:
+            elif name in metrics and (is_late or name not in restored):
                 add_state(metrics[name], state)
         self._waiting = [(name, state) for name, state in self._waiting if name not in metrics]
 
@@ -139,13 +141,18 @@ class RunningValues:
         """The module's torchmetrics objects by name, also those in its short dictionaries and lists."""
         held = {key: value for key, value in vars(self.module).items() if key not in INTERNAL}
         parts = parts_in(held, lambda part: part is held or (is_container(part) and len(part) <= MAX_HELD), 4)
-        roots = [(str(keys), part) for keys, part in parts if isinstance(part, (Metric, MetricCollection))]
-        named = [each for path, root in [("", self.module), *roots] for each in root.named_modules(prefix=path)]
+        roots = [(f"{HELD}{keys}", part) for keys, part in parts if isinstance(part, (Metric, MetricCollection))]
+        nested = walk(roots, lambda path, part: ((f"{path}.{k}", x) for k, x in getattr(part, "_modules", {}).items()))
+        named = [*self.module.named_modules(), *((name, part) for name, part in nested if has_only_tensors(part))]
         return [*{id(part): (name, part) for name, part in reversed(named) if isinstance(part, Metric)}.values()]
 
     def _summing_callbacks(self) -> list[EpochSums]:
         callbacks: list[Callback] = self.module.trainer.callbacks  # type: ignore[attr-defined]
         return [callback for callback in callbacks if isinstance(callback, EpochSums)]
+
+
+def has_only_tensors(part: Any) -> bool:
+    return isinstance(part, Metric) and all(isinstance(each, Tensor) for each in atoms_of(part.metric_state))
 
 
 def state_of(metric: Metric) -> dict[str, Any]:

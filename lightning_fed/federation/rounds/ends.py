@@ -10,7 +10,6 @@ import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.clients.handover import hand_over
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
@@ -31,6 +30,8 @@ def start_round(federation: Federation) -> None:
         ranks, layout = federation.ranks, federation.layout
         may_move = federation.exchange.balances_cohorts and layout.num_hosts > 1 and not ranks.is_elastic
         if may_move and federation.may_have_own_values:
+            from lightning_fed.federation.clients.handover import hand_over
+
             replica = layout.replica_of_rank(ranks.global_rank)
             hand_over(bank, {*federation.cohort.tolist()}, replica, ranks.gather_files)
     federation.position.dropped, federation.status.of_any = no_clients(), None

@@ -6,10 +6,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any, Protocol, cast
 
 import torch.distributed as dist
+from torchmetrics import Metric
 
 from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
 from lightning_fed._lightning.patches import Patch, Patches
@@ -41,7 +42,16 @@ class TrainerCall:
     def run(self, call: Callable[[], Any]) -> Any:
         with Patches() as patches:
             adapt_connector(self.trainer, patches)
+            patches.set(Metric, "__hash__", partialmethod(hash_of_metric, Metric.__hash__))
             return call()
+
+
+def hash_of_metric(metric: Metric, of_state: Callable[[Metric], int]) -> int:
+    """``modules()`` hashes each layer. The engine calls it within epochs, when a state may hold lists or arrays."""
+    try:
+        return of_state(metric)
+    except TypeError:
+        return id(metric)
 
 
 class InProcessLauncher(_Launcher):
