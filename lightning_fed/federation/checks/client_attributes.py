@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial, partialmethod
 from inspect import getattr_static
+from itertools import chain
 from types import FunctionType
 from typing import Any
 
@@ -88,12 +89,11 @@ class ClientAttributes:
         yield from ((path, MEAN) for path, numbers in own._numbers.items() if len({*numbers}) > 1)
         owners = [*own.clients[:COMPARED], *[None] * (len(own.clients) == 1)]  # None: the start
         for name in own.places.keys() - own.results().keys():
-            place = own.places[name]
-            atoms = atoms_of(place.get(), own.detector.common)
-            if isinstance(place.stored, deque) or any(isinstance(atom, (np.ndarray, np.integer)) for atom in atoms):
-                values = [own.value_of(client, name) for client in owners]
-                if not all(equal(values[0], other) for other in values[1:]):
-                    yield name, FIRST
+            values = [own.value_of(client, name) for client in owners]  # an earlier hook may have removed the place
+            parts = chain(values, atoms_of(values, own.detector.common))
+            is_watched = any(isinstance(part, (deque, np.ndarray, np.integer)) for part in parts)
+            if is_watched and not all(equal(values[0], other) for other in values[1:]):
+                yield name, FIRST
         sizes = [layer.size for layer in bank.counter_layers]
         for layer, columns in zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1) if sizes else ()):
             if "num_batches_tracked" not in layer.name and (columns != columns[:1]).any():
