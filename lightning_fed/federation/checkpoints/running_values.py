@@ -6,17 +6,10 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from torch import Tensor
-from torchmetrics import Metric, MetricCollection
 
 from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
+from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, named_metrics, state_of
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
-from lightning_fed.federation.clients.placement import moved
-from lightning_fed.federation.clients.values import atoms_of, is_container
-from lightning_fed.module_state.objects import parts_in, walk
-from lightning_fed.module_state.snapshot import INTERNAL
-
-HELD = "held in "  # precedes the keys of a metric that is no submodule
-MAX_HELD = 64  # entries of a collection that is searched for metrics
 
 
 class EpochSums(ABC):
@@ -83,7 +76,7 @@ class RunningValues:
             if (before := self._before_validation) is None:
                 return None
             # Else resuming would replace what validation has added to the `state_dict`, such as a best score.
-            kept = {name: state_of(metric) for name, metric in self._metrics() if any(metric._persistent.values())}
+            kept = {name: state_of(each) for name, each in named_metrics(self.module) if any(each._persistent.values())}
             return before | {"metrics": before["metrics"] | kept}
         self.take()
         return self._now()
@@ -99,7 +92,7 @@ class RunningValues:
         return {
             "logs": {name: entry.to_plain() for name, entry in self.logs.entries.items()},
             "step": {name: entry.to_plain() for name, entry in self.logs.last_step.items()},
-            "metrics": dict(self._waiting) | {name: state_of(metric) for name, metric in self._metrics()},
+            "metrics": dict(self._waiting) | {name: state_of(metric) for name, metric in named_metrics(self.module)},
             "callbacks": {callback.state_key: callback.running_sums() for callback in self._summing_callbacks()},
         }
 
@@ -115,7 +108,7 @@ class RunningValues:
         is_late = not self._of_interrupted_run
         while self._of_interrupted_run:
             self._add(self._of_interrupted_run.pop(0))
-        metrics = dict(self._metrics() if self._waiting else ())
+        metrics = dict(named_metrics(self.module) if self._waiting else ())
         restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
         for name, state in self._waiting:
             if name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
@@ -137,35 +130,6 @@ class RunningValues:
             if callback.state_key in values["callbacks"]:
                 callback.add_running_sums(values["callbacks"][callback.state_key])
 
-    def _metrics(self) -> list[tuple[str, Metric]]:
-        """The module's torchmetrics objects by name, also those in its short dictionaries and lists."""
-        held = {key: value for key, value in vars(self.module).items() if key not in INTERNAL}
-        parts = parts_in(held, lambda part: part is held or (is_container(part) and len(part) <= MAX_HELD), 4)
-        roots = [(f"{HELD}{keys}", part) for keys, part in parts if isinstance(part, (Metric, MetricCollection))]
-        nested = walk(roots, lambda path, part: ((f"{path}.{k}", x) for k, x in getattr(part, "_modules", {}).items()))
-        named = [*self.module.named_modules(), *((name, part) for name, part in nested if has_only_tensors(part))]
-        return [*{id(part): (name, part) for name, part in reversed(named) if isinstance(part, Metric)}.values()]
-
     def _summing_callbacks(self) -> list[EpochSums]:
         callbacks: list[Callback] = self.module.trainer.callbacks  # type: ignore[attr-defined]
         return [callback for callback in callbacks if isinstance(callback, EpochSums)]
-
-
-def has_only_tensors(part: Any) -> bool:
-    return isinstance(part, Metric) and all(isinstance(each, Tensor) for each in atoms_of(part.metric_state))
-
-
-def state_of(metric: Metric) -> dict[str, Any]:
-    return {**metric._copy_state_dict(), "_update_count": metric._update_count}
-
-
-def add_state(metric: Metric, state: dict[str, Any]) -> None:
-    """Take what another object of the class has accumulated into account, before what this one has."""
-    count = state["_update_count"]
-    theirs = {name: moved(state[name], metric.device) for name in metric._defaults}
-    if metric._update_count:
-        metric._update_count += count
-        metric._reduce_states(theirs)
-    else:
-        metric.__dict__.update(theirs, _update_count=count)
-    metric._computed = None
