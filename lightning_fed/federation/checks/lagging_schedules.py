@@ -6,12 +6,10 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
-from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checks.step_reads import on_step_read
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
-from lightning_fed.federation.steps.scheduler_steps import schedulers_in
 
 
 class EndHookSchedules:
@@ -65,22 +63,3 @@ class EndHookSchedules:
                     "its next step gets an old value. If that is a schedule, set it in on_train_batch_start.",
                     stacklevel=1,
                 )
-
-
-def watch_unsaved_schedulers(module: LightningModule, patches: Patches) -> None:
-    """For a resumed fit: checkpoints hold only the schedulers that ``configure_optimizers`` returns."""
-    saved = [config.scheduler for config in module.trainer.lr_scheduler_configs]
-    saved += [inner for each in saved if hasattr(each, "__dict__") for inner in schedulers_in(each)]
-    unsaved: list[Any] = [each for each in schedulers_in(module) if each not in saved]
-
-    def run_epoch(advance: Callable[[], None]) -> None:
-        if names := [type(each).__name__ for each in unsaved if getattr(each, "last_epoch", None) == 0]:
-            rank_zero_warn(
-                f"The module's {names[0]} starts anew after resuming, as in plain Lightning, because "
-                "configure_optimizers does not return it. Save its state_dict in on_save_checkpoint, and load it."
-            )
-        unsaved.clear()
-        advance()
-
-    if unsaved:
-        patches.wrap(module.trainer.fit_loop, "advance", run_epoch)

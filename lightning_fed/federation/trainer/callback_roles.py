@@ -150,7 +150,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_writers |= hook.reads_weights and hook.may_write and not is_average
     hooks.local.shows_gradients = hooks.local.sees_ends or any(hook.name == END and hook.names for hook in in_use)
     if module.trainer.ckpt_path and module.trainer.global_step:
-        from lightning_fed.federation.checks.lagging_schedules import watch_unsaved_schedulers
+        from lightning_fed.federation.checkpoints.resumed_schedulers import watch_unsaved_schedulers
 
         watch_unsaved_schedulers(module, fit.patches)
     if federation.num_clients > 1:
