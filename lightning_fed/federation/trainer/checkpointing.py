@@ -16,7 +16,6 @@ from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk, find_disk
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
-from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
 from lightning_fed.federation.checkpoints.saving import (
@@ -272,12 +271,16 @@ class Checkpointing:
         if fitting or federation.policy.evaluate != "consensus":
             resume.open_files(checkpoint, trainer.strategy, weights_only)
         if fitting:
+            from lightning_fed.federation.checkpoints.optimizer_states import guard
+
             if trainer.train_dataloader is not None and resume.header.get("numbers_by_size", True):
                 require_unplanned(self._data.dataset)
             guard(checkpoint)
 
     def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
         """Restore their hyperparameters, and the rest of what the clients need to go on training."""
+        from lightning_fed.federation.checkpoints.optimizer_states import unguard
+
         keeps_states = unguard(checkpoint, len(optimizers))
         if keeps_states and self.resume is not None:
             require_equal(self.resume.header["settings"], optimizer_names(optimizers), str(self.resume.path))

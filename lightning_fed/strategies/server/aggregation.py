@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.aggregation.centered_clipping import CenteredClipping
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.compression import Layer
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
@@ -62,6 +61,7 @@ class RobustMean(Aggregation):
         self._updates: dict[str, Tensor] = {}  # by message length, since an algorithm may send several kinds
 
     def of(self, messages: Tensor, start: Tensor, weights: np.ndarray, federation: Federation) -> Tensor:
+        from lightning_fed.aggregation.centered_clipping import CenteredClipping
         from lightning_fed.federation.exchange import robust_mixing as mixing  # a plain fit needs none of it
 
         exchange = federation.exchange
