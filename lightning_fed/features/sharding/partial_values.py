@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections import UserDict
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partialmethod
 from typing import Any
@@ -74,7 +74,7 @@ def warn_of_lost_write(what: str) -> None:
     warnings.warn(f"{what} has no effect. Change all of it in place, as with mul_ or copy_, {OR_WHOLE}.", stacklevel=1)
 
 
-class StateInStep(UserDict[Any, Any]):
+class StateInStep(defaultdict[Any, Any]):
     """An optimizer's ``state`` while the module holds gathered parameters, which are none of its keys."""
 
     def __contains__(self, key: object) -> bool:
@@ -84,24 +84,31 @@ class StateInStep(UserDict[Any, Any]):
                 f"nothing. Read the state in on_train_batch_start and call .full_tensor() on it, {OR_WHOLE}.",
                 stacklevel=1,
             )
-        return key in self.data
+        return super().__contains__(key)
 
     def __getitem__(self, key: Any) -> Any:
         self.__contains__(key)
-        return self.data[key]
+        return super().__getitem__(key)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self.data[key] if key in self else default
+        return self[key] if key in self else default  # noqa: SIM401
+
+
+def is_wrapper(optimizer: Optimizer) -> bool:
+    return any(isinstance(value, Optimizer) for value in vars(optimizer).values())
 
 
 def watching_states(optimizers: Iterable[Optimizer], step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Run a step, which may also replace a ``state``."""
-    views = [(vars(optimizer), StateInStep()) for optimizer in optimizers if "state" in vars(optimizer)]
-    for attributes, view in views:
-        view.data, attributes["state"] = attributes["state"], view
+    """Run a step, which may also change or replace a ``state``. One that a wrapper shares is not watched."""
+    owners = [each for each in optimizers if type(vars(each).get("state")) is defaultdict and not is_wrapper(each)]
+    views = [(each, each.state, StateInStep(dict, each.state)) for each in owners]
+    for optimizer, _, view in views:
+        optimizer.state = view
     try:
         return step(*args, **kwargs)
     finally:
-        for attributes, view in views:
-            if attributes["state"] is view:
-                attributes["state"] = view.data
+        for optimizer, state, view in views:
+            if optimizer.state is view:
+                optimizer.state = state
+                state.clear()
+                state.update(view)
