@@ -116,6 +116,8 @@ class RankChecks:
             shared = {name: value for name, value in simulated.weights.items() if name.startswith("net.")}
             if shared := without(shared, *run.personal):  # these and a teacher stay at their site
                 compare_weights(run, shared, 1e-6)
+            if len(run.validations) != len(simulated.validations):
+                raise Wrong("the number of validations", f"{len(run.validations)} for {len(simulated.validations)}")
             for own, expected in zip(run.validations, simulated.validations, strict=True):
                 # Each site scores its own teacher, and draws for its own minibatches.
                 of_site = (name for name in own.metrics if name.startswith(("val_averaged", "val_noise")))

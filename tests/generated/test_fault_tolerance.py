@@ -159,3 +159,12 @@ def test_a_site_that_stops_alone_ends_the_fit_without_fault_tolerance_too(option
     with ElasticRanks(2, stopped_fit, sites | options | {"max_epochs": 50}, tmp_path) as ranks:
         (epochs, weights, said), (_, of_other, _) = map(ranks.results().__getitem__, range(2))
     assert epochs == 2 and weights == of_other and any("Another site has set should_stop" in text for text in said)
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "gossip"])
+def test_a_site_that_reaches_max_steps_alone_ends_the_fit(strategy, tmp_path):
+    sites = {"clients": 2, "devices": 2, "data": "loaders", "sites": True, "strategy": strategy, "unequal": 35}
+    program = {"two_optimizers": "together", "max_steps": 4, "accumulates": True}
+    with ElasticRanks(2, stopped_fit, sites | program, tmp_path) as ranks:
+        (epochs, weights, said), (other_epochs, of_other, by_other) = map(ranks.results().__getitem__, range(2))
+    assert (epochs, weights) == (other_epochs, of_other) and any("must guess" in text for text in said + by_other)

@@ -50,6 +50,10 @@ class StepStops(Extension):
         federation, status = self.federation, self.federation.status
         if self._trainer.should_stop and "stop" in status.requests:
             status.requests["stop"] = True
+        trainer, module = self._trainer, self._trainer.lightning_module
+        if trainer.max_steps > 0 and not (module.automatic_optimization or federation.ranks.is_elastic):
+            status.requests["max_steps"] = trainer.global_step >= trainer.max_steps
+            status.requests["left epoch"] = module._current_fx_name == "on_train_epoch_end"
         if len(federation.phases) == 1 and not (federation.ranks.is_elastic or sends_status_along(federation)):
             answers = federation.ranks.gather_plain(flags := {"own values": True, "stop": False, **status.requests})
             status.of_any = {name: any(answer[name] for answer in answers) for name in flags}
@@ -58,6 +62,17 @@ class StepStops(Extension):
         status = self.federation.status
         if status.of_any and status.of_any.get("stop") and not status.requests["stop"]:
             warnings.warn("Another site has set should_stop. This one stops after its whole round.", stacklevel=1)
+        if status.of_any and status.of_any.get("max_steps"):
+            self._follow_max_steps(status.of_any)
+
+    def _follow_max_steps(self, of_any: dict[str, bool]) -> None:
+        """Under manual optimization, each site counts its own ``global_step``."""
+        trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        if trainer.global_step < trainer.max_steps:
+            warnings.warn(f"Another site has reached max_steps. This one stops at {trainer.global_step}.", stacklevel=1)
+            self._patches.set(loop, "max_steps", trainer.global_step)
+        if of_any["left epoch"]:
+            self._patches.wrap(loop, "_should_check_val_fx", lambda *_: False)
 
     def _is_any_idle(self) -> bool:
         joint, sampler = self.federation.position.joint_batch, self.federation.sampler
