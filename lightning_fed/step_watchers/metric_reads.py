@@ -13,6 +13,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.step_watchers.data_flow import DataFlow
 
 TRACED_CLIENTS, LONGEST_PAUSE = 4, 100  # tracing is slow; the pause is in Trainer steps
+Metrics = list[tuple[str, Metric]]
 
 
 class MetricReads:
@@ -20,24 +21,24 @@ class MetricReads:
 
     Args:
         module: the user's.
-        hooks: the engine's ``ModuleHooks``, which calls each client's batch hooks.
+        metrics: its torchmetrics objects, each after a name.
         client: returns the one whose turn it is; None in a vectorized step.
-        patches: that last until the fit ends.
     """
 
-    def __init__(self, module: LightningModule, hooks: Any, client: Callable[[], int | None], patches: Patches) -> None:
-        self._module, self._client, self._has_warned = module, client, False
+    def __init__(self, module: LightningModule, metrics: Metrics, client: Callable[[], int | None]) -> None:
+        self._module, self._metrics, self._client, self._has_warned = module, metrics, client, False
         self._flow, self._start, self._traced = DataFlow(), -2, set[int]()  # of the latest trace
         self._read, self._is_due = "", False  # the name of the metric; whether it was read since that trace began
         self._last_read, self._period = 0, 1  # in Trainer steps
         self._numbers: dict[int, list[float]] = {}  # of the first traced client, by Trainer step
-        metrics = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
-        if metrics and getattr(module, "_compiler_ctx", None) is None:
-            self._metrics, step = metrics, module.training_step
-            patches.set(module, "training_step", update_wrapper(partial(self._run, True, step), step, (), ()))
-            patches.hide_from_copies(hooks)
-            for name in ("call_start", "end") if hooks.local.sees_ends else ("call_start",):
-                patches.wrap(hooks, name, partial(self._run, False))
+
+    def install(self, hooks: Any, patches: Patches) -> None:
+        """``hooks`` are the engine's ``ModuleHooks``, which call each client's batch hooks."""
+        step = self._module.training_step
+        patches.set(self._module, "training_step", update_wrapper(partial(self._run, True, step), step, (), ()))
+        patches.hide_from_copies(hooks)
+        for name in ("call_start", "end") if hooks.local.sees_ends else ("call_start",):
+            patches.wrap(hooks, name, partial(self._run, False))
 
     def _compute(self, name: str, metric: Metric, flow: DataFlow | None, compute: Callable[[], Any]) -> Any:
         value = compute()
@@ -66,7 +67,7 @@ class MetricReads:
             return function(*args, **kwargs)
         flow = self._flow_of(client) if self._read else None
         with Patches() as patches:
-            for name, metric in self._metrics.items():
+            for name, metric in self._metrics:
                 patches.wrap(metric, "compute", partial(self._compute, name, metric, flow))
             if flow is not None:
                 patches.enter_context(flow)

@@ -399,3 +399,24 @@ def validate_thrice():
 
 def test_ranks_keep_a_validation_sampler_with_state_in_step():
     assert run_ranks(2, validate_thrice) == [[1 + 2, sum(range(3, 8)), sum(range(8, 13))]] * 2
+
+
+def mean_after_computing_in_steps():
+    class Computes(Normalizes):
+        def training_step(self, batch, batch_idx):
+            self.mean.update(batch)
+            self.mean.compute()
+            self.log("mean", self.mean, on_step=False, on_epoch=True)
+            return self.w.square()
+
+    means = []
+    for sizes in (1, 3, 2), (1, 5), (5, 1):
+        (module := Computes()).mean = MeanMetric()
+        trainer = silent_trainer(FedAvgStrategy(timeout=30), 2, max_epochs=2)
+        trainer.fit(module, ClientLoaders([*map(DataLoader, torch.arange(6.0).split(sizes))]))
+        means.append(trainer.callback_metrics["mean"].item())
+    return means
+
+
+def test_a_metric_that_steps_compute_covers_all_ranks_at_the_end_of_the_epoch():
+    assert run_ranks(2, mean_after_computing_in_steps) == [[2.5] * 3] * 2

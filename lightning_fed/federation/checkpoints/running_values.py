@@ -8,8 +8,9 @@ from typing import Any
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
-from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, named_metrics, state_of
+from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, extend_trackers, named_metrics, state_of
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
+from lightning_fed.federation.rounds.metric_states import COUNTS, has_states
 
 
 class EpochSums(ABC):
@@ -111,7 +112,9 @@ class RunningValues:
         metrics = dict(named_metrics(self.module) if self._waiting else ())
         restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
         for name, state in self._waiting:
-            if name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
+            if name in metrics and not has_states(metrics[name]):
+                rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Use add_state in it.")
+            elif name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
                 rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
             elif name in metrics and (is_late or name not in restored):
                 add_state(metrics[name], state)
@@ -125,7 +128,8 @@ class RunningValues:
             if name in entries:
                 entry.merge(entries[name])
             entries[name] = entry
-        self._waiting += [(name, state) for name, state in values["metrics"].items() if state["_update_count"]]
+        extend_trackers(self.module, values["metrics"])
+        self._waiting += [(name, state) for name, state in values["metrics"].items() if any(map(state.get, COUNTS))]
         for callback in self._summing_callbacks():
             if callback.state_key in values["callbacks"]:
                 callback.add_running_sums(values["callbacks"][callback.state_key])

@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
+from itertools import product
 from typing import Any
 
 from torch import Tensor, nn
-from torchmetrics import Metric, MetricCollection
+from torchmetrics import Metric, MetricCollection, MetricTracker
 
+from lightning_fed.federation.clients.held_values import held_parts
 from lightning_fed.federation.clients.placement import moved
-from lightning_fed.federation.clients.values import atoms_of, is_container
-from lightning_fed.module_state.objects import parts_in, walk
-from lightning_fed.module_state.snapshot import INTERNAL
+from lightning_fed.federation.clients.values import atoms_of
+from lightning_fed.federation.rounds.metric_states import counts_of
+from lightning_fed.module_state.objects import walk
 
 HELD = "held in "  # precedes the keys of a metric that is no submodule
-MAX_HELD = 64  # entries of a collection that is searched for metrics
 
 
 def named_metrics(module: nn.Module) -> list[tuple[str, Metric]]:
-    """The module's torchmetrics objects by name, also those in its short dictionaries and lists."""
-    held = {key: value for key, value in vars(module).items() if key not in INTERNAL}
-    parts = parts_in(held, lambda part: part is held or (is_container(part) and len(part) <= MAX_HELD), 4)
-    roots = [(f"{HELD}{keys}", part) for keys, part in parts if isinstance(part, (Metric, MetricCollection))]
+    """The module's torchmetrics objects by name, also those in its short collections and plain objects."""
+    held = held_parts(module)
+    roots = [(f"{HELD}{keys}", part) for keys, part in held if isinstance(part, (Metric, MetricCollection))]
     nested = walk(roots, lambda path, part: ((f"{path}.{k}", x) for k, x in getattr(part, "_modules", {}).items()))
     named = [*module.named_modules(), *((name, part) for name, part in nested if has_only_tensors(part))]
     return [*{id(part): (name, part) for name, part in reversed(named) if isinstance(part, Metric)}.values()]
+
+
+def extend_trackers(module: nn.Module, names: Iterable[str]) -> None:
+    """Give each ``MetricTracker`` the epochs of these saved metrics. Else its first epoch would be the current one."""
+    trackers = {path: part for path, part in module.named_modules() if isinstance(part, MetricTracker)}
+    for name, (path, tracker) in product(names, trackers.items()):
+        while (found := re.match(rf"{re.escape(path)}\.(\d+)", name)) and len(tracker) <= int(found[1]):
+            tracker.increment()
 
 
 def has_only_tensors(part: Any) -> bool:
@@ -31,7 +41,7 @@ def has_only_tensors(part: Any) -> bool:
 
 
 def state_of(metric: Metric) -> dict[str, Any]:
-    return {**metric._copy_state_dict(), "_update_count": metric._update_count}
+    return metric._copy_state_dict() | counts_of(metric)
 
 
 def add_state(metric: Metric, state: dict[str, Any]) -> None:
@@ -42,5 +52,5 @@ def add_state(metric: Metric, state: dict[str, Any]) -> None:
         metric._update_count += count
         metric._reduce_states(theirs)
     else:
-        metric.__dict__.update(theirs, _update_count=count)
+        metric.__dict__.update(theirs | {name: state.get(name, 0) for name in counts_of(metric)})
     metric._computed = None

@@ -12,15 +12,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checkpoints.saved_metrics import named_metrics
 from lightning_fed.federation.exchange.unpaired_collectives import has_unequal_clients, intercept_collectives
 
 
-def watch_collectives(local: Any, patches: Patches) -> None:
-    """Warn on each rank whose ``LocalStep`` has a turn that uses the default process group.
+def watch_collectives(hooks: Any, patches: Patches) -> None:
+    """Warn on each rank where a turn uses the default process group; ``hooks`` are the fit's ``ModuleHooks``.
 
     The common calls warn beforehand, since they may never return. The group's count of calls reveals the others.
     """
-    world, has_turn, was_seen = dist.group.WORLD, False, False
+    local, world, has_turn, was_seen = hooks.local, dist.group.WORLD, False, False
     try:
         count = world._get_sequence_number_for_group  # type: ignore[union-attr]
         count()
@@ -64,7 +65,16 @@ def watch_collectives(local: Any, patches: Patches) -> None:
         if count() != before:
             warn()
 
+    def end_step(end: Callable[[], None]) -> None:
+        """A metric has cached a value that lacks other ranks' samples, which would become the epoch's value."""
+        end()
+        if was_seen and has_unequal_clients(local):
+            for _, metric in named_metrics(local.module):
+                metric._computed = None
+
     intercept_collectives(is_alone, patches)
+    patches.hide_from_copies(hooks)
+    patches.wrap(hooks, "end_step", end_step)
     patches.hide_from_copies(strategy := local.module.trainer.strategy)
     patches.wrap(strategy, "all_gather", all_gather)
     patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

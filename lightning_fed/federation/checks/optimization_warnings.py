@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 from torch.optim import SGD
-from torchmetrics import Metric
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
+from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
 from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
@@ -60,10 +60,11 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             "average afterwards. Clip, check or log the whole gradient in on_before_optimizer_step."
         )
     if federation.num_clients > 1:
-        if any(isinstance(part, Metric) for part in module.modules()):
+        if (metrics := named_metrics(module)) and not module._compiler_ctx:
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
-            MetricReads(module, hooks, lambda: federation.bank.bound, patches)
+            metrics = [(type(each).__name__ if name.startswith(HELD) else name, each) for name, each in metrics]
+            MetricReads(module, metrics, lambda: federation.bank.bound).install(hooks, patches)
         has_hooks = is_in_use("on_train_epoch_end", module) or is_in_use("on_validation_epoch_end", module)
         has_hooks |= any(is_users(type(each).__module__) for each in vars(trainer)["callbacks"])
         if has_hooks and not (module._compiler_ctx or federation.algorithm.hides_clients):
@@ -86,7 +87,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_hook_results(module, federation.ranks.site.gather_plain, patches)
             watch_first_rank_writes(federation, patches)
             watch_first_rank_methods(hooks.local, patches)
-            watch_collectives(hooks.local, patches)
+            watch_collectives(hooks, patches)
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
         if federation.sharding.size == 1:
             watch_late_initialization(hooks.local, patches)

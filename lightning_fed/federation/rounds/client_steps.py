@@ -47,13 +47,13 @@ class ClientSteps:
             step: with its arguments.
             suffix: of the loader's logged names.
         """
-        output = None
+        output, watched = None, partial(self._call_watched, self.client is None and self.federation.num_clients > 1)
         if not self._logs and self.module.trainer.validating and self.module.trainer.state.fn == "fit":
             self._warn_of_swap()
         with self._restored(clients[0]):
             for client in clients:
                 is_watched = client == clients[0] and self._watches_left
-                self.client, call = client, self._call_watched if is_watched else self._call
+                self.client, call = client, watched if is_watched else self._call
                 with self._shown(client), self._logging(client, step.args[0], suffix):
                     output = call(step, client)
         if self.federation.policy.evaluate != "both":
@@ -63,11 +63,11 @@ class ClientSteps:
             together.publish_step()
         return output
 
-    def _call_watched(self, step: partial[Any], client: int) -> Any:
+    def _call_watched(self, is_common: bool, step: partial[Any], client: int) -> Any:
         from lightning_fed.federation.rounds.evaluation_sums import watching_sums
 
         self._watches_left -= 1
-        return watching_sums(self.module, self.federation.policy.evaluate, partial(self._call, step, client))
+        return watching_sums(self.module, self.federation.policy.evaluate, is_common, partial(self._call, step, client))
 
     def _warn_of_swap(self) -> None:
         federation = self.federation

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from torch import nn
 from torchmetrics import Metric
 
+from lightning_fed.federation.rounds.metric_states import has_states
 from lightning_fed.module_state.snapshot import Snapshot, Usage
 
 
@@ -23,7 +24,7 @@ class CollectedOutputs:
         parts = [*self._module.modules()]
         snapshot = Snapshot({*map(id, parts), *map(id, self._module.buffers())}, self._usage)
         for part in parts:
-            if not isinstance(part, Metric) and not type(part).__module__.startswith("torch."):
+            if not (isinstance(part, Metric) and has_states(part)) and not type(part).__module__.startswith("torch."):
                 snapshot.add_attributes(part)
         yield
         snapshot.learn()

@@ -2,48 +2,79 @@
 
 from __future__ import annotations
 
+import re
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from math import prod
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, is_overridden, rank_zero_warn
+from lightning_fed.federation.clients.held_values import held_parts
 from lightning_fed.federation.clients.values import copied, equal
+from lightning_fed.federation.rounds.metric_states import counts_of, metric_state
 from lightning_fed.module_state.shared_values import is_users
-from lightning_fed.step_watchers.hook_results import attribute_numbers
 
 MAX_ENTRIES = 2**16  # of a compared buffer
-FIX = "Use self.log in the step, or a torchmetrics object."
+COUNTING = re.compile(r"SumMetric|RunningSum|CatMetric|\w+(StatScores|ConfusionMatrix)")  # classes of torchmetrics
+NUMBERS = int, float, np.int64, np.float32, np.float64
+FIX = "Use self.log in the step, or evaluate='both' with plain attributes."
 
 
-def watching_sums(module: LightningModule, evaluate: str, step: Callable[[], Any]) -> Any:
-    """Run one client's step."""
-    if not is_overridden(f"on_{'test' if module.trainer.testing else 'validation'}_epoch_end", module):
-        return step()
-    numbers = attribute_numbers(module) | zero_arrays(module) if evaluate == "clients" else {}
-    buffers = copied(buffers_of(module, evaluate))
-    output = step()
-    if name := first_changed(buffers, buffers_of(module, evaluate)):
-        rank_zero_warn(
-            f"With evaluate={evaluate!r}, the steps of clients' models change the buffer {name!r}. If it is a sum for "
-            f"the epoch's hook, it lacks their samples or counts them several times. {FIX}"
+def watching_sums(module: LightningModule, evaluate: str, is_common: bool, step: Callable[[], Any]) -> Any:
+    """Run one client's step, on data that all clients' models read if ``is_common``."""
+    watches: list[tuple[Callable[[], dict[str, Any]], str]] = [
+        (
+            partial(metric_attributes, module),
+            "All models share this attribute of a metric. If it accumulates, register it with add_state.",
         )
-    if numbers and (name := first_changed(numbers, attribute_numbers(module) | zero_arrays(module))):
-        rank_zero_warn(
-            f"With evaluate='clients', the steps of all clients' models change {name!r}. If it is a sum for the "
-            f"epoch's hook, it counts each sample once per client, which only a ratio of such sums cancels. {FIX}"
-        )
+    ]
+    if is_overridden(f"on_{'test' if module.trainer.testing else 'validation'}_epoch_end", module):
+        effect = "If this buffer is a sum for the epoch's hook, it lacks their samples or counts them several times."
+        watches.append((lambda: copied(buffers_of(module, evaluate)), f"{effect} {FIX}"))
+        if evaluate == "clients" and is_common:
+            effect = "The epoch's hook finds each sample there once per client, which only a mean or ratio cancels."
+            watches.append((partial(totals_of, module), f"{effect} {FIX}"))
+    before, output = [read() for read, _ in watches], step()
+    for old, (read, advice) in zip(before, watches):
+        if old and (name := first_changed(old, read())):
+            rank_zero_warn(f"With evaluate={evaluate!r}, the steps of clients' models change {name!r}. {advice}")
     return output
 
 
-def zero_arrays(module: LightningModule) -> dict[str, float]:
-    """The module's small arrays that hold only zeros, as a sum does at first."""
-    arrays = {key: each for key, each in vars(module).items() if is_numeric_array(each)}
-    return {key: 0.0 for key, each in arrays.items() if 0 < prod(each.shape) <= MAX_ENTRIES and not each.any()}
+def totals_of(layer: nn.Module) -> dict[str, Any]:
+    """Values that change when a step adds to a sum, a list or a metric that counts samples."""
+    parts = [(".".join(map(str, keys)), part) for keys, part in held_parts(layer) if keys]
+    totals = {name: total_of(part) for name, part in [*parts, *layer.named_modules()]}
+    return {name: total for name, total in totals.items() if total is not None}
+
+
+def total_of(value: Any) -> Any:
+    if isinstance(value, Metric):
+        is_counting = COUNTING.fullmatch(type(value).__name__) and getattr(value, "normalize", None) in (None, "none")
+        return counts_of(value) if is_counting else None
+    if is_numeric_array(value):  # a sum has only zeros at first
+        with suppress(RuntimeError):  # some dtypes lack `any`
+            is_zero = prod(value.shape) <= MAX_ENTRIES and not value.any()
+            return repr(value.item()) if not value.ndim else 0 if is_zero else None
+    return len(value) if isinstance(value, (list, deque)) else value if type(value) in NUMBERS else None
+
+
+def metric_attributes(module: LightningModule) -> dict[str, Any]:
+    """The same, for what the user's own metric classes keep besides their states."""
+    return {
+        f"{path}.{name}": total
+        for path, metric in module.named_modules()
+        if isinstance(metric, Metric) and is_users(type(metric).__module__)
+        for name, total in totals_of(metric).items()
+        if name.partition(".")[0] not in ("", *metric_state(metric), *metric._modules)
+    }
 
 
 def buffers_of(module: LightningModule, evaluate: str) -> dict[str, Tensor]:

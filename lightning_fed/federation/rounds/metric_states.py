@@ -15,6 +15,8 @@ from torchmetrics import Metric
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.logs import ClientLogs
 
+COUNTS = "_update_count", "_num_vals_seen"  # of updates; the latter is the position in the window of `Running`
+
 
 class MetricStates:
     """The clients' metric states during one evaluation.
@@ -34,12 +36,16 @@ class MetricStates:
         """Hooks and steps may create or replace some, as ``MetricTracker.increment`` does."""
         return {name: part for name, part in self._module.named_modules() if isinstance(part, Metric)}
 
+    @property
+    def _stateful(self) -> Iterator[Metric]:
+        return filter(has_states, self._all.values())
+
     @contextmanager
     def of_client(self, client: int, logs: ClientLogs) -> Iterator[None]:
         """Inside, the metrics have the state of this client, which logs into ``logs``."""
         updates: list[Callable[[], None]] = []
-        with self.swapped(client), ExitStack() as recorders:
-            for metric in self._all.values() if self.pools else ():
+        with self.swapped(client) as metrics, ExitStack() as recorders:
+            for metric in metrics if self.pools else ():
                 recorders.enter_context(recorded(metric, updates))
             yield
         for update in updates:
@@ -52,15 +58,15 @@ class MetricStates:
         self._logged |= {entry.metric_attribute for entry in logs.entries.values()}
 
     @contextmanager
-    def swapped(self, client: int) -> Iterator[None]:
+    def swapped(self, client: int) -> Iterator[list[Metric]]:
         """Inside, the metrics have the state of this client, and their updates are not pooled."""
-        own, shared = self._states[client], {id(each): (each, metric_state(each)) for each in self._all.values()}
+        own, shared = self._states[client], {id(each): (each, metric_state(each)) for each in self._stateful}
         for key, (metric, _) in shared.items():
             vars(metric).update(own[key][1] if key in own else fresh_state(metric))
         try:
-            yield
+            yield [metric for metric, _ in shared.values()]
         finally:
-            for new in (each for each in self._all.values() if id(each) not in shared):
+            for new in (each for each in self._stateful if id(each) not in shared):
                 shared[id(new)] = new, new._copy_state_dict() if self.pools else fresh_state(new)
             for key, (metric, state) in shared.items():
                 own[key] = metric, metric_state(metric)
@@ -110,15 +116,24 @@ def recorded(metric: Metric, updates: list[Callable[[], None]]) -> Iterator[None
         yield
 
 
+def has_states(metric: Metric) -> bool:
+    """False if it accumulates only in plain attributes, which cannot be swapped or saved."""
+    return any(part._defaults for part in metric.modules() if isinstance(part, Metric))
+
+
+def counts_of(metric: Metric) -> dict[str, int]:
+    return {name: vars(metric)[name] for name in COUNTS if name in vars(metric)}
+
+
 def metric_state(metric: Metric) -> dict[str, Any]:
     """What a torchmetrics object has accumulated, by reference."""
-    names = (*metric._defaults, "_update_count", "_computed", "_forward_cache")
+    names = (*metric._defaults, *COUNTS, "_computed", "_forward_cache")
     return {name: metric.__dict__[name] for name in names if name in metric.__dict__}
 
 
 def fresh_state(metric: Metric) -> dict[str, Any]:
     """The state of the same object before its first update, in new tensors and lists."""
-    state: dict[str, Any] = {"_update_count": 0, "_computed": None, "_forward_cache": None}
+    state: dict[str, Any] = {**dict.fromkeys(counts_of(metric), 0), "_computed": None, "_forward_cache": None}
     for name, default in metric._defaults.items():
         state[name] = [] if isinstance(default, list) else default.detach().to(metric.device, copy=True)
     return state
