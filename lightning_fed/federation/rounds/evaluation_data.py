@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import deque
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import accumulate, islice
 from typing import Any
 
@@ -50,7 +51,6 @@ class HostedLoaders:
 
     def __init__(self, data: ClientLoaders, clients: Sequence[int], federation: Federation, whole: Any = None) -> None:
         self.data, self._whole, self._seed = data, whole, federation.seed
-        self.dataset = getattr(whole, "dataset", None)
         self._direct: JointDataset | None = None
         is_in_process = whole is not None and whole.batch_size and not (whole.num_workers or whole.pin_memory)
         if is_in_process and type(dataset := data.loader(0).dataset) is FederatedDataset:
@@ -82,6 +82,18 @@ class HostedLoaders:
         ranks, everyone = federation.ranks, sorted(self.lengths)
         self.is_repeated = len(everyone) < ranks.world_size and ranks.global_rank > 0
         return everyone if len(everyone) < ranks.world_size else everyone[ranks.global_rank :: ranks.world_size]
+
+    @cached_property
+    def dataset(self) -> Any:
+        """For hooks: that of the user's loader, or a stand-in for those of all listed clients."""
+        from lightning_fed.data.each_client import EachSized
+
+        if self._whole is not None or callable(self.data.clients):
+            return getattr(self._whole, "dataset", None)
+        clients = sorted(self.lengths)
+        loaders = [self.loaders[client] if client in self.loaders else self.open(client) for client in clients]
+        datasets = {id(each.dataset): each.dataset for each in loaders if has_plain_order(each)}
+        return EachSized(datasets.values()) if loaders and len(datasets) == len(loaders) else None
 
     def __getattr__(self, name: str) -> Any:
         """Hooks find this in ``trainer.val_dataloaders``, and may read the ``batch_size`` of the user's loader."""
