@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cached_property, partial
-from types import FunctionType, MethodType
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
 
 import numpy as np
@@ -126,6 +127,12 @@ class ChangeDetector:
         viewed = [each for each in written if type(each.value) in (Tensor, np.ndarray)]
         warn_of_parted_views((watch.places[0].name, watch.value) for watch in viewed)
         changes = [*self.graph.changes()]
+        for name in (place.name for place, old in changes if had_turn and switches_function(place, old)):
+            warnings.warn(
+                f"A training step has replaced the function {name!r} for all clients of its process, and checkpoints "
+                "do not hold that. Choose it in every step by a flag, which is per client and saved.",
+                stacklevel=1,
+            )
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
         found[:0] = [place for place, _ in changes if wraps_layer(place)]  # else clients wrap each other's wrappers
@@ -166,6 +173,13 @@ def wraps_layer(place: Place) -> bool:
     is_function = isinstance(place.stored, (FunctionType, MethodType, partial))
     is_method = isinstance(getattr(type(place.owner), place.key or "", None), FunctionType)
     return is_method and is_function and (id(place.owner), place.key) not in ACTIVE
+
+
+def switches_function(place: Place, old: Any) -> bool:
+    """Whether user code has put other code there. That stays shared, so a switch at one step reaches idle clients."""
+    both = [each.func if isinstance(each, partial) else each for each in (old, place.stored)]
+    codes = {getattr(x, "__code__", x) for x in both if isinstance(x, (FunctionType, MethodType, BuiltinFunctionType))}
+    return len(codes) == 2 and not wraps_layer(place) and (id(place.owner), place.key) not in ACTIVE
 
 
 def is_data(value: Any, common: Container[int]) -> bool:
