@@ -135,7 +135,7 @@ class SourceSetup:
         limit: int | float,
         resumed: FederationCheckpoint | None,
     ) -> None:
-        self.federation, self.work = federation, work
+        self.federation, self.work, self._module = federation, work, trainer.lightning_module
         self.horizon = Horizon(
             needs_length=work.local_steps is None or federation.policy.rounds_per_epoch == "pass",
             per_epoch=limit if isinstance(limit, int) else None,
@@ -297,7 +297,9 @@ class SourceSetup:
             is_stateless = not (position.get("has_memory") or position.get("loader"))
             if size and not (self._may_have_grown and size["per_pass"] and is_stateless):
                 return size
-        size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
+        from lightning_fed.step_watchers.counted_streams import count_watched
+
+        size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds, partial(count_watched, self._module))
         if self._continues_passes and (earlier := self.positions.get(feed.clients.start)):
             is_same = self.federation.sources is not None and size in self.federation.sources.sizes[number : number + 1]
             if is_same and earlier["index"] != size["per_pass"]:

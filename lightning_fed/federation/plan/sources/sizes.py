@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypedDict
 
@@ -50,8 +51,8 @@ class Horizon:
 ABSENT = Size(per_pass=1, batches=[1], samples=[1], is_truncated=False)  # stands for a site that has not started
 
 
-def measure(feed: Feed, horizon: Horizon, budget: int) -> Size:
-    """Take the size from the loader, or count its minibatches and keep up to ``budget`` bytes of them.
+def measure(feed: Feed, horizon: Horizon, budget: int, run: Callable[..., list[int]]) -> Size:
+    """Take the size from the loader, or count its minibatches through ``run`` and keep up to ``budget`` bytes of them.
 
     Raises:
         ValueError: if a client has no minibatch, or a stream is endless and nothing ends a round.
@@ -70,7 +71,7 @@ def measure(feed: Feed, horizon: Horizon, budget: int) -> Size:
                 f"Counting up to {limit} minibatches of {source.name}. To skip this, give the dataset a __len__, or "
                 "set local_steps and an integer rounds_per_epoch."
             )
-        counted = source.count(limit, budget)
+        counted = run(source.count, limit, budget)
         length = len(counted) if len(counted) < limit else None
     if length is None:
         batches = [endless_length(feed, horizon)] * clients
