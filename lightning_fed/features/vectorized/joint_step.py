@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import chain, takewhile
 from typing import Any
@@ -9,7 +10,9 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.vectorized.clients_per_step import clients_per_step_for
+from lightning_fed.features.vectorized.hidden_state import HiddenState, replace_empty_states
 from lightning_fed.features.vectorized.refusals import check_vectorized
 from lightning_fed.features.vectorized.step import GroupResult, VectorizedStep
 from lightning_fed.federation.federation import Federation
@@ -28,6 +31,10 @@ class VectorizedJointStep(JointStep):
         self.clients_per_step = clients_per_step_for(self.local)
         self._vectorized, self._callbacks = VectorizedStep(self.local), None
         self.follow_callbacks()
+
+    def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
+        super().install(begin, patches)
+        patches.callback(lambda: replace_empty_states(self.bank.training.optimizers, HiddenState, defaultdict))
 
     def follow_callbacks(self) -> None:
         known = self._callbacks
@@ -112,6 +119,8 @@ class VectorizedJointStep(JointStep):
         if of_last and self.bank.bound != parts[-1].client:
             self.bank.put_away()
             self.bank.training.show_spent(of_last)
+        if self.hooks.callbacks.is_seen and self.bank.bound is None and self.local.gradient_step is None:
+            replace_empty_states(self.bank.training.optimizers, defaultdict, HiddenState)
         return outcomes
 
     def _unstack_module(self, parts: Sequence[ClientBatch]) -> None:
