@@ -10,6 +10,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import is_patched, without_patches
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
@@ -80,6 +81,7 @@ class Companion(EngineCallback):
 
             allow_uneven_ranks(self.fit, pl_module)
         patches.hide_from_copies(pl_module)
+        patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", partial(without_patched_hooks, trainer))
         look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)
         if stage == "fit":
@@ -281,3 +283,13 @@ def callbacks_of_user(trainer: Trainer) -> list[Callback]:
     """All but the companion."""
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     return [callback for callback in callbacks if not isinstance(callback, Companion)]
+
+
+def without_patched_hooks(trainer: Trainer, dump: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Make a checkpoint. A callback's ``state_dict`` may return all of its attributes."""
+    states = (checkpoint := dump(*args, **kwargs)).get("callbacks")
+    for callback in callbacks_of_user(trainer) if isinstance(states, dict) else ():
+        state = states.get(callback.state_key)
+        if isinstance(state, dict) and any(callable(state[name]) and is_patched(callback, name) for name in state):
+            states[callback.state_key] = without_patches(callback, state)
+    return checkpoint
