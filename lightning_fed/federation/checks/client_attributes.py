@@ -30,10 +30,11 @@ from lightning_fed.module_state.shared_values import is_users
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
 MEAN, FIRST = "their mean", "only one client's"
+MISSING = object()
 
 
 class ClientAttributes:
-    """Warns once for each attribute of the module; those of its layers are not watched."""
+    """Warns once for each attribute of the module and of the user's own layers."""
 
     def __init__(self, bank: ClientBank, module: LightningModule) -> None:
         self._bank, self._module = bank, module
@@ -68,14 +69,19 @@ class ClientAttributes:
 
     def _watch(self, hook: Callable[[], Any]) -> Any:
         read: set[str] = set()
-        module, shown = self._module, {re.split(r"[.[#]", path)[0]: kind for path, kind in self._unequal()}
+        shown: dict[str, str] = {}
         with Patches() as patches:
-            for name in shown.keys() & {*vars(module), *module._buffers} - self._known:
-                if not hasattr(type(module), name):
-                    patches.set(type(module), name, WatchedAttribute(name, read))
+            for path, kind in self._unequal():
+                layer, name = attribute_at(self._module, path)
+                default = getattr_static(type(layer), name, MISSING)
+                is_plain = default is MISSING or isinstance(default, (int, float, type(None)))
+                is_new = name not in self._known and (name in vars(layer) or name in layer._buffers)
+                if is_plain and is_new and (layer is self._module or is_users(type(layer).__module__)):
+                    shown[name] = kind
+                    patches.set(type(layer), name, WatchedAttribute(name, default, read))
             result = hook()
-        self._known |= read
         for name in sorted(read)[:3]:
+            self._known.add(name)
             warnings.warn(
                 f"An epoch hook uses {name!r}. Each client has its own, and the hook sees {shown[name]}. For a total "
                 "or another figure of all clients, use a torchmetrics object, or append to a list.",
@@ -91,7 +97,7 @@ class ClientAttributes:
         for name in own.places.keys() - own.results().keys():
             values = [own.value_of(client, name) for client in owners]  # an earlier hook may have removed the place
             parts = chain(values, atoms_of(values, own.detector.common))
-            is_watched = any(isinstance(part, (deque, np.ndarray, np.integer)) for part in parts)
+            is_watched = str in map(type, values) or any(isinstance(x, (deque, np.ndarray, np.integer)) for x in parts)
             if is_watched and not all(equal(values[0], other) for other in values[1:]):
                 yield name, FIRST
         sizes = [layer.size for layer in bank.counter_layers]
@@ -100,18 +106,28 @@ class ClientAttributes:
                 yield layer.name, FIRST
 
 
+def attribute_at(layer: nn.Module, path: str) -> tuple[nn.Module, str]:
+    """The innermost layer on a path, and its attribute."""
+    for name in re.split(r"[.[#]", path):
+        if (child := dict(layer.named_children()).get(name)) is None:
+            break
+        layer = child
+    return layer, name
+
+
 class WatchedAttribute:
     """Adds its name to ``read`` when user code reads it. TorchScript would try to compile a ``property``."""
 
-    def __init__(self, name: str, read: set[str]) -> None:
-        self._name, self._read = name, read
+    def __init__(self, name: str, default: Any, read: set[str]) -> None:
+        self._name, self._default, self._read = name, default, read
 
     def __get__(self, module: nn.Module | None, kind: type | None = None) -> Any:
         if module is None:
-            return self
+            return self if self._default is MISSING else self._default
         if not torch.compiler.is_compiling() and is_users(sys._getframe(1).f_globals.get("__name__")):
             self._read.add(self._name)
-        return module.__dict__[self._name] if self._name in module.__dict__ else module.__getattr__(self._name)
+        value = module.__dict__.get(self._name, self._default)
+        return module.__getattr__(self._name) if value is MISSING else value
 
     def __set__(self, module: nn.Module, value: Any) -> None:
         module.__dict__[self._name] = value
