@@ -1,18 +1,22 @@
-"""Notices a callback that reads a step's outputs once per Trainer step, and so gets only the last client's."""
+"""Notices a callback that reads a step's outputs once per Trainer step, and so gets the last client's or a mean."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, ItemsView, ValuesView
 from typing import Any
 
-from lightning_fed._lightning import Callback, rank_zero_warn
+from lightning_fed._lightning import Callback
 from lightning_fed._lightning.patches import Patches
+
+OF_LOSS = "its losses cover unequal numbers of clients, and their mean differs from the mean over all minibatches"
+OF_OTHERS = "apart from the loss, its outputs are one client's"
 
 
 class WatchedOutputs(dict[str, Any]):
-    """Reports reading any entry but the loss, which is the mean over clients."""
+    """Reports the key of each entry that is read."""
 
-    def __init__(self, outputs: dict[str, Any], report: Callable[[], None]) -> None:
+    def __init__(self, outputs: dict[str, Any], report: Callable[[str], None]) -> None:
         super().__init__(outputs)
         self._report = report
 
@@ -20,8 +24,8 @@ class WatchedOutputs(dict[str, Any]):
         return dict, (dict(self.items()),)
 
     def __getitem__(self, key: str) -> Any:
-        if key != "loss" and key in self:
-            self._report()
+        if key in self:
+            self._report(key)
         return super().__getitem__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -34,22 +38,35 @@ class WatchedOutputs(dict[str, Any]):
         return ValuesView(self)
 
 
-def watch_outputs(callback: Callback, patches: Patches) -> None:
-    """Warn when its ``on_train_batch_end`` first reads more of ``outputs`` than the loss."""
-    has_warned = False
+def watch_outputs(callback: Callback, active: Callable[[], int], has_peers: bool, sums: bool, patches: Patches) -> None:
+    """Warn when its ``on_train_batch_end`` first reads an entry of ``outputs`` that misrepresents the clients.
 
-    def report() -> None:
+    Args:
+        callback: the user's.
+        active: returns how many clients of this rank the Trainer step has trained.
+        has_peers: the rank has several clients.
+        sums: the callback has a hook for the end of an epoch, where it may report a mean.
+        patches: that last until the fit ends.
+    """
+    has_warned, counts = False, set[int]()
+
+    def is_misleading(key: str) -> bool:
+        return not has_warned and (sums and len(counts) > 1 if key == "loss" else has_peers)
+
+    def report(key: str) -> None:
         nonlocal has_warned
-        if not has_warned:
+        if is_misleading(key):
             has_warned = True
-            rank_zero_warn(
-                f"{type(callback).__name__}.on_train_batch_end runs once per Trainer step, so apart from the loss, its "
-                "outputs are one client's. Set `runs_per_client = True` on its class to get every client's, or False "
-                "if one is enough."
+            warnings.warn(
+                f"{type(callback).__name__}.on_train_batch_end runs once per Trainer step, so "
+                f"{OF_LOSS if key == 'loss' else OF_OTHERS}. Set `runs_per_client = True` on its class to get every "
+                "client's, or False if that is enough.",
+                stacklevel=1,
             )
 
     def call(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if has_warned or len(args) < 3 or type(args[2]) is not dict or args[2].keys() <= {"loss"}:
+        counts.add(active())
+        if len(args) < 3 or type(args[2]) is not dict or not any(map(is_misleading, args[2])):
             return hook(*args, **kwargs)
         outputs = WatchedOutputs(args[2], report)
         result = hook(*args[:2], outputs, *args[3:], **kwargs)

@@ -110,7 +110,7 @@ def test_a_hook_can_convert_a_module_whose_attribute_is_watched(convert, name):
 
 
 @pytest.mark.parametrize("evaluate", ["consensus", "clients"])
-@pytest.mark.parametrize("name", [name for name in SUMS if name not in ("list", "window")])
+@pytest.mark.parametrize("name", SUMS)
 def test_a_sum_over_validation_steps(name, evaluate, recwarn):
     result = fit(AfterValidation(name, in_training=False), evaluate=evaluate).result
     assert (result != 78) == has_warned(recwarn) == (evaluate == "clients")
@@ -139,3 +139,58 @@ def test_extra_passes_add_nothing_to_nested_lists(options):
 
     (module := Nests("list")).total = {"all": [], "by mode": [[], []]}
     assert fit(module, **options).result == [78, 78]
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "clients", "personal"])
+def test_a_sum_over_the_clients_own_validation_data(evaluate, recwarn):
+    module, data = AfterValidation("float", in_training=False), ClientLoaders([DATA[:4], DATA[4:]], batch_size=2)
+    module.read = lambda total: total / len(module.trainer.val_dataloaders.dataset)
+    silent_trainer(FedAvgStrategy(evaluate=evaluate), max_epochs=1, num_sanity_val_steps=0).fit(module, data, data)
+    assert module.result == 6.5 and not has_warned(recwarn)
+
+
+def test_a_sum_in_a_layer_that_begins_as_a_class_attribute(recwarn):
+    class Counts(torch.nn.Linear):
+        samples = 0
+
+        def forward(self, x):
+            self.samples += len(x) * self.training
+            return super().forward(x)
+
+    module = AfterTraining("list")
+    module.net, module.read = Counts(1, 1), lambda _: module.net.samples + Counts.samples
+    assert fit(module).result == 6 and vars(Counts)["samples"] == 0
+    assert any("An epoch hook uses 'samples'" in str(each.message) for each in recwarn)
+
+
+class ReturnsMean(Sums):
+    def training_step(self, x):
+        return {"loss": 0 * self.net(x).mean() + x.mean(), "x": x}
+
+
+@pytest.mark.parametrize(("split", "choice", "warns"), [(4, None, True), (6, None, False), (4, True, False)])
+def test_a_callbacks_mean_loss(split, choice, warns, recwarn):
+    class Averages(Callback):
+        runs_per_client = choice
+
+        def on_train_batch_end(self, trainer, module, outputs, *_):
+            losses.append(outputs["loss"].item())
+
+        def on_train_epoch_end(self, trainer, module):
+            module.result = np.mean(losses)
+
+    losses, data = [], ClientLoaders([DATA[:split], DATA[split:]], batch_size=2)
+    trainer = silent_trainer(FedAvgStrategy(), max_epochs=1, limit_val_batches=0, callbacks=[Averages()])
+    trainer.fit(module := ReturnsMean("list"), data)
+    assert (module.result != 6.5) == any("its losses cover" in str(each.message) for each in recwarn) == warns
+
+
+def test_a_callback_may_ask_for_the_exact_type_of_its_outputs():
+    class Asks(Callback):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            kinds.add(type(outputs))
+
+    kinds, module = set(), ReturnsMean("list")
+    module.configure_callbacks = Asks
+    fit(module)
+    assert kinds == {dict}

@@ -27,3 +27,18 @@ def watch_unsaved_schedulers(module: LightningModule, patches: Patches) -> None:
 
     if unsaved:
         patches.wrap(module.trainer.fit_loop, "advance", run_epoch)
+
+
+def reconnect_schedulers(module: LightningModule) -> None:
+    """A warm-up wrapper saves its inner scheduler as an object, which is restored with a copy of the optimizer."""
+    weights = {*map(id, module.parameters())}
+    for outer in (config.scheduler for config in module.trainer.lr_scheduler_configs):
+        for inner in schedulers_in(outer) if "optimizer" in getattr(outer, "__dict__", ()) else ():
+            groups = getattr(getattr(inner, "optimizer", None), "param_groups", ())
+            is_copy = weights.isdisjoint(id(each) for group in groups for each in group["params"])
+            if is_copy and shapes_in(groups) == shapes_in(outer.optimizer.param_groups):
+                inner.optimizer = outer.optimizer
+
+
+def shapes_in(groups: Any) -> list[list[Any]]:
+    return [[each.shape for each in group["params"]] for group in groups]

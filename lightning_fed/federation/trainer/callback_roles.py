@@ -134,10 +134,12 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         if not is_alone and hook.runs_per_client(kept_aside.are_in, is_private, one_model and not is_late):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
-        if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
+        takes_subclass = hook.names and "type" not in hook.names  # `type(outputs) == dict` must stay true
+        if name == END and hook.choice is None and takes_subclass and federation.num_clients > 1:
             from lightning_fed.step_watchers.step_outputs import watch_outputs
 
-            watch_outputs(callback, fit.patches)
+            has_peers, sums = len(federation.exchange.clients) > 1, is_in_use("on_train_epoch_end", callback, Callback)
+            watch_outputs(callback, lambda: len(federation.position.joint_batch.parts), has_peers, sums, fit.patches)
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)
@@ -150,8 +152,12 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_writers |= hook.reads_weights and hook.may_write and not is_average
     hooks.local.shows_gradients = hooks.local.sees_ends or any(hook.name == END and hook.names for hook in in_use)
     if module.trainer.ckpt_path and module.trainer.global_step:
-        from lightning_fed.federation.checkpoints.resumed_schedulers import watch_unsaved_schedulers
+        from lightning_fed.federation.checkpoints.resumed_schedulers import (
+            reconnect_schedulers,
+            watch_unsaved_schedulers,
+        )
 
+        reconnect_schedulers(module)
         watch_unsaved_schedulers(module, fit.patches)
     if federation.num_clients > 1:
         watch_rates(fit, module)
