@@ -16,16 +16,14 @@ OF_OTHERS = "apart from the loss, its outputs are one client's"
 class WatchedOutputs(dict[str, Any]):
     """Reports the key of each entry that is read."""
 
-    def __init__(self, outputs: dict[str, Any], report: Callable[[str], None]) -> None:
-        super().__init__(outputs)
-        self._report = report
+    report: Callable[[str], None] | None = None  # no argument, since libraries rebuild a dictionary through its type
 
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (dict(self.items()),)
 
     def __getitem__(self, key: str) -> Any:
-        if key in self:
-            self._report(key)
+        if key in self and self.report is not None:
+            self.report(key)
         return super().__getitem__(key)
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -68,7 +66,8 @@ def watch_outputs(callback: Callback, active: Callable[[], int], has_peers: bool
         counts.add(active())
         if len(args) < 3 or type(args[2]) is not dict or not any(map(is_misleading, args[2])):
             return hook(*args, **kwargs)
-        outputs = WatchedOutputs(args[2], report)
+        outputs = WatchedOutputs(args[2])
+        outputs.report = report
         result = hook(*args[:2], outputs, *args[3:], **kwargs)
         args[2].update(dict.items(outputs))  # for later callbacks
         return result

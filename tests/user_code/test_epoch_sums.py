@@ -8,6 +8,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.utilities import move_data_to_device
 from torch.utils.data import DataLoader
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
@@ -194,3 +195,14 @@ def test_a_callback_may_ask_for_the_exact_type_of_its_outputs():
     module.configure_callbacks = Asks
     fit(module)
     assert kinds == {dict}
+
+
+def test_a_callback_may_move_its_outputs_to_a_device():
+    class Moves(Callback):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            losses.append(move_data_to_device(outputs, "cpu")["loss"].item())
+
+    losses, module = [], ReturnsMean("list")
+    module.configure_callbacks = Moves
+    fit(module)
+    assert len(losses) == 4 and sum(losses[:2]) + sum(losses) == DATA.sum() / 2
