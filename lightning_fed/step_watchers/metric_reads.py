@@ -40,8 +40,10 @@ class MetricReads:
         for name in ("call_start", "end") if hooks.local.sees_ends else ("call_start",):
             patches.wrap(hooks, name, partial(self._run, False))
 
-    def _compute(self, name: str, metric: Metric, flow: DataFlow | None, compute: Callable[[], Any]) -> Any:
-        value = compute()
+    def _compute(
+        self, name: str, metric: Metric, flow: DataFlow | None, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        value = call(*args, **kwargs)
         if not metric._enable_grad and metric._update_count != 1:  # neither `forward`, nor reset for each minibatch
             now = self._module.trainer.fit_loop.total_batch_idx
             if self._read and now > self._last_read:

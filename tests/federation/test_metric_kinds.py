@@ -105,3 +105,17 @@ def test_a_validation_hook_counts_each_sample_once_or_warns(make, evaluate, recw
     trainer.fit(module := Validates(make()), clients(), clients() if evaluate == "personal" else DataLoader(DATA))
     assert module.result == (42 if evaluate == "clients" else 21)
     assert any("change 'holder" in str(x.message) for x in recwarn) == (evaluate == "clients" or make is Unregistered)
+
+
+def test_a_step_may_pass_arguments_to_compute(tmp_path):
+    class Scaled(SumMetric):
+        def compute(self, factor=1, *, shift=0):
+            return factor * self.sum_value + shift
+
+    class Computes(Sums):
+        def on_train_batch_end(self, *_):
+            values.append(self.metric.compute(2, shift=1))
+
+    values = []
+    fit(Computes(SimpleNamespace(held=[Scaled()])), tmp_path)
+    assert values[-1] == 43
