@@ -781,6 +781,11 @@ PROGRAMS = {
         {"strategy": "econtrol", "compressor": "lowrank", "encoder": "unfrozen_later", "thaws_in_hook": True},
     ),
     "so does a monitor": ("observers", {"strategy": "fedavg", "monitor": "GradientCoherence", "decays_in_step": True}),
+    "a difference in rounding between ranks is no hook's write": (
+        "ranks",
+        {"strategy": "dfedsam", "topology": "star", "body": "convolution", "layer": "spectral_norm"}
+        | {"adapts": True, "restores_best": True, "skewed": True},
+    ),
 }
 
 

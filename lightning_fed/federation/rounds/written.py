@@ -39,8 +39,10 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
     if not any(is_written):
         return
     is_first = federation.round == federation.joint_index == 0
+    follows_first = False
     if len(is_written) > 1:
         vectors = federation.consensus.exchanged_part(bank.consensus)  # a site may write the rest by itself
+        follows_first = len(vectors) > 1 and bank.buffers.width > 0
         firsts = [exchange.broadcast(vector).to(vector) for vector in vectors]  # those of rank 0, as under DDP
         if not (is_first or any(is_written[: federation.sharding.size])):
             differ = federation.ranks.gather_plain(not all(map(equal_tensors, vectors, firsts)))
@@ -63,7 +65,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         spread_counters(federation, bank.consensus[2])
         begin()
     else:
-        spread(federation, bank.consensus)
+        spread(federation, bank.consensus, follows_first)
         spread_counters(federation, bank.consensus[2])
     bank.seal()
 
@@ -92,14 +94,19 @@ def take_over_loaded(
         federation.consensus.refresh()
 
 
-def spread(federation: Federation, written: list[Tensor]) -> None:
-    """Give every client the numbers that were changed, and leave it all others."""
+def spread(federation: Federation, written: list[Tensor], follows_first: bool) -> None:
+    """Give every client the numbers that were changed, and leave it all others.
+
+    With ``follows_first``, rank 0 says which float buffers were changed, since ranks can round their mean differently.
+    """
     bank, algorithm = federation.bank, federation.algorithm
     before = federation.consensus.of_rows()
     for rows, new, old in zip((bank.rows, bank.buffers), written, before):
         changed = new != old.to(new)
         if rows is bank.buffers and federation.consensus.settled is not None:
             changed &= new != federation.consensus.settled
+        if rows is bank.buffers and follows_first:
+            changed = federation.exchange.broadcast(changed.to(new)).to(changed)
         if not bool(changed.any()):
             continue
         if federation.joint_index and has_model_per_round(algorithm):
