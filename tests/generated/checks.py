@@ -207,6 +207,10 @@ def checks_for(p, rng=None):
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
+def merges_at_end(p):
+    return p["strategy"] == "single-merge" or p.get("argument") == ["final_merge", True]
+
+
 class Trial(RankChecks):
     """The checks of one program, which share its fit. ``on_two_ranks`` fits a program there."""
 
@@ -308,7 +312,7 @@ class Trial(RankChecks):
             how = {"then": save_after_fit} if p["save"] == "after_fit" else {"saves": True}
             saved = fit(p | limit, **how).saved
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
-            if p["strategy"] == "single-merge" and ends_epoch:
+            if merges_at_end(p) and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
             has_fine_tuned = saved is not None and saved.place[1] + 1 > whole.lengths.get(saved.place[0], math.inf)
             if has_fine_tuned and ("early_stopping" in p or p.get("scheduler") == "plateau"):
@@ -362,7 +366,7 @@ class Trial(RankChecks):
         tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
         for name in ("val_norm", "val_averaged") if "averaging" in self.p else ():
             last.metrics.pop(name, None)  # logged after the callback has swapped the average out, as in Lightning
-        if self.p["strategy"] == "single-merge" and whole.global_step == self.p.get("max_steps"):
+        if merges_at_end(self.p) and whole.global_step == self.p.get("max_steps"):
             for name in [name for name in last.metrics if "/clients_" in name]:
                 del last.metrics[name]  # the final merge follows this validation, as the manual says
         compare_metrics(again.metrics, last.metrics, tolerance, "validate()")
@@ -487,7 +491,7 @@ class Trial(RankChecks):
     def rewritten(self):
         """Another way to write the program gives the same weights."""
         expected = self.run
-        if (self.p["strategy"], self.p.get("rewrite")) == ("single-merge", "second_fit"):
+        if merges_at_end(self.p) and self.p.get("rewrite") == "second_fit":
             raise Skipped("the first fit ends with its merge")
         try:
             run = fit(self.p | {"rewritten": self.p.get("rewrite")}, records=False)

@@ -95,7 +95,8 @@ class DecaysOnPlateau:
     def on_train_epoch_end(self):
         super().on_train_epoch_end()
         size = self.net.head.weight.detach().norm()
-        self.loss_weight = self.loss_weight * (0.7 if size > self.best_size else 1.0)
+        has_grown = size > self.best_size + 1e-9  # FedLoGe's head has a constant norm, up to rounding
+        self.loss_weight = self.loss_weight * (0.7 if has_grown else 1.0)
         self.best_size = torch.minimum(size, self.best_size)
 
     def regularized(self, loss, y):
