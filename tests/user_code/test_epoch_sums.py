@@ -206,3 +206,24 @@ def test_a_callback_may_move_its_outputs_to_a_device():
     module.configure_callbacks = Moves
     fit(module)
     assert len(losses) == 4 and sum(losses[:2]) + sum(losses) == DATA.sum() / 2
+
+
+def test_a_hook_may_assign_the_class_default_of_a_watched_attribute():
+    class Assigns(Sums):
+        total = 0.0
+
+        def on_train_epoch_end(self):
+            Assigns.total += 5
+
+    fit(Assigns("float"))
+    assert vars(Assigns)["total"] == 5
+
+
+def test_a_step_may_move_the_trainers_metrics_to_a_device():
+    class Moves(Sums):
+        def training_step(self, x):
+            self.log("sum", x.sum())
+            self.total.append(move_data_to_device(self.trainer.callback_metrics, "cpu")["sum"].item())
+            return self.net(x).mean()
+
+    assert sum(fit(Moves("list")).total) == 78

@@ -37,12 +37,12 @@ class SavedModel(dict[str, Tensor]):
             optimizers, which may be larger than the model.
     """
 
-    def __init__(self, weights: Mapping[str, Tensor], checkpoint: Mapping[str, Any]) -> None:
+    def __init__(self, weights: Mapping[str, Tensor], checkpoint: Mapping[str, Any] | None = None) -> None:
         super().__init__(weights)
         if metadata := getattr(weights, "_metadata", None):  # the layers' versions; loading writes into it
             self._metadata = copy.deepcopy(metadata)
         left_out = ("state_dict", "optimizer_states", KEY)
-        self.checkpoint = {key: value for key, value in checkpoint.items() if key not in left_out}
+        self.checkpoint = {key: value for key, value in (checkpoint or {}).items() if key not in left_out}
 
     def __reduce__(self) -> tuple[Any, ...]:
         """As a class that ``torch.load`` accepts, also without this package."""

@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import MISSING, Patch, Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import atoms_of, equal
@@ -30,7 +30,6 @@ from lightning_fed.module_state.shared_values import is_users
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
 MEAN, FIRST = "their mean", "only one client's"
-MISSING = object()
 
 
 class ClientAttributes:
@@ -78,7 +77,7 @@ class ClientAttributes:
                 is_new = name not in self._known and (name in vars(layer) or name in layer._buffers)
                 if is_plain and is_new and (layer is self._module or is_users(type(layer).__module__)):
                     shown[name] = kind
-                    patches.set(type(layer), name, WatchedAttribute(name, default, read))
+                    patches.enter_context(ClassPatch(type(layer), name, WatchedAttribute(name, default, read)))
             result = hook()
         for name in sorted(read)[:3]:
             self._known.add(name)
@@ -113,6 +112,15 @@ def attribute_at(layer: nn.Module, path: str) -> tuple[nn.Module, str]:
             break
         layer = child
     return layer, name
+
+
+class ClassPatch(Patch):
+    """Keeps what a hook assigns to the class meanwhile."""
+
+    def __exit__(self, *error: object) -> None:
+        if self.name in vars(self.owner) and not is_patched(self.owner, self.name):
+            self.original = vars(self.owner)[self.name]
+        super().__exit__(*error)
 
 
 class WatchedAttribute:

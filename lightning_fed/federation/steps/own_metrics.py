@@ -45,9 +45,11 @@ class OwnMetrics:
 class ClientMetrics(dict[str, Any]):
     """The Trainer's metrics with a client's own values. It passes writes on, and records reads of other values."""
 
-    def __init__(self, common: dict[str, Any], own: dict[str, Any], read: set[str]) -> None:
-        super().__init__(common | own)
-        self._common, self._own, self._read = common, own, read
+    def __init__(self, common: dict[str, Any], own: dict[str, Any] | None = None, read: set[str] | None = None) -> None:
+        """Libraries rebuild a dictionary through its type, with one argument."""
+        self._common, self._own = (dict(common), {}) if own is None else (common, own)
+        self._read = set() if read is None else read
+        super().__init__(self._common | self._own)
 
     def __getitem__(self, name: str) -> Any:
         if name in self and name not in self._own:
