@@ -103,8 +103,10 @@ class LayerTrace:
             if parameter.dim() == 2 and (layer := name.removesuffix(".weight")) not in self.order
         }
         for node in upstream(roots, self._outputs.__contains__):
-            for operand in inputs_of(node) if node.name().startswith(PRODUCTS) else ():
-                sources = [*upstream([operand], self._outputs.__contains__)]
+            operands = inputs_of(node)[::-1] if node.name().startswith(PRODUCTS) else []
+            graphs = [[*upstream([operand], self._outputs.__contains__)] for operand in operands]
+            # The features may depend on a single matrix too, but through an earlier product.
+            for sources in sorted(graphs, key=lambda nodes: any(each.name().startswith(PRODUCTS) for each in nodes)):
                 names = [matrices[key] for each in sources if (key := id(getattr(each, "variable", None))) in matrices]
                 if len(names) == 1 and self._outputs.keys().isdisjoint(sources):
                     self._outputs.setdefault(node, names[0])

@@ -116,6 +116,24 @@ def test_other_layers_are_not_the_head(name):
     assert head_of(Net("fc a b c other", loss=LOSSES[name])) == ["fc.weight", "fc.bias"]
 
 
+@pytest.mark.parametrize("call", [nn.Linear.forward, lambda layer, x: (layer.weight @ x.T).T + layer.bias])
+def test_two_layers_that_run_no_hooks(call):
+    module = Net("fc a", loss=lambda net, h, y: F.cross_entropy(call(net.fc, h), y))
+    module.features = lambda x: call(module.a, x).tanh()
+    assert head_of(module) == ["fc.weight", "fc.bias"]
+
+
+def test_class_statistics_ignore_the_fallback_of_a_step_that_catches_everything():
+    def guarded(net, h, y):
+        try:
+            return main_loss(net, h, y)
+        except BaseException:
+            return main_loss(net, 0 * h, y)
+
+    kind = partial(fed.CCVRStrategy, calibration_epochs=2)
+    torch.testing.assert_close(*(fit(kind, Net(loss=loss)).lightning_module.fc.weight for loss in (guarded, main_loss)))
+
+
 def test_manual_optimization():
     assert head_of(Manual("fc a b c other", loss=LOSSES["auxiliary"])) == ["fc.weight", "fc.bias"]
 

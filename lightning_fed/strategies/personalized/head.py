@@ -196,7 +196,10 @@ class Head:
             hooks.enter_context(layers[-1].register_forward_hook(after))
             yield tap
         if tap.logits is nothing:
-            raise MissingForward(f"The step did not call the head {[*self._layers]}. Set head= to the classifier.")
+            raise MissingForward(
+                f"The step did not call the head {[*self._layers]}. Set head= to the classifier, and call it as "
+                "layer(x), not through layer.forward or torch.nn.functional."
+            )
 
     def run(
         self, step: Callable[[], Any], batch: Any, replace: Callable[[Tensor, Tensor], Tensor] | None = None
@@ -216,17 +219,22 @@ class Head:
         with_gradients: bool = False,
     ) -> Tap:
         """Run ``training_step``, or another step, in evaluation mode as far as the head, without logs."""
+        reached: list[Tap] = []  # a step with a bare `except` may call the head again
 
         def stop(features: Tensor, logits: Tensor) -> Tensor:
             if with_gradients and not torch.is_grad_enabled():  # an earlier pass, as for pseudo-labels
                 return logits
+            reached.append(Tap(tap.features, tap.logits))
             raise HeadReached
 
         with restored_modes(module), unlogged(module), suppress(HeadReached), self.tapped(stop) as tap:
             module.eval()
             with torch.set_grad_enabled(with_gradients), module.trainer.precision_plugin.train_step_context():
                 training_loss(module, batch) if step is None else step()
+        tap = reached[0] if reached else tap
         dtype = torch.promote_types(tap.logits.dtype, torch.float32)
+        if not with_gradients:  # the step may have enabled them itself
+            tap = Tap(tap.features.detach(), tap.logits.detach())
         return Tap(tap.features.to(dtype), tap.logits.to(dtype))
 
     def label_entry(self, batch: Any) -> Tensor:
