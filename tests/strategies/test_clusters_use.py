@@ -161,3 +161,26 @@ class Mirroring(Classifier):
 def test_errors(make, module, message):
     with pytest.raises(ValueError, match=message):
         fit(make(num_clients=N), module)
+
+
+def test_responsibilities_are_constant_in_a_step_that_enables_gradients():
+    class Enables(FastClassifier):
+        @torch.enable_grad()
+        def training_step(self, batch, batch_idx):
+            batch[1].clamp_(min=0)
+            return super().training_step([batch[0].requires_grad_(), batch[1]], batch_idx)
+
+    found, expected = (fit(FedRCStrategy(num_clients=N), each).strategy.x for each in (Enables, FastClassifier))
+    torch.testing.assert_close(found, expected)
+
+
+def test_a_prediction_step_may_change_its_minibatch_in_place():
+    class Scales(Classifier):
+        def predict_step(self, batch):
+            return self(scale(batch[0], 0.5))
+
+    trainer, predictions = fit(FedEMStrategy(num_clients=N), Scales), []
+    own = ClientLoaders([Subset(samples(150), held_out) for held_out in HELD_OUT], batch_size=4)
+    for scale in (torch.mul, torch.Tensor.mul_):  # noqa: B007
+        predictions.append(trainer.predict(trainer.lightning_module, own))
+    torch.testing.assert_close(*predictions)
