@@ -1,7 +1,7 @@
 """Rewrites that change the form of the minibatches or the network, which strategies read outside of the step."""
 
 import torch
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from tests.generated.callbacks import CreatesTracker
 from tests.generated.problem import CLASSES
@@ -97,6 +97,14 @@ class Reentrant(Checkpointed):
     is_reentrant = True
 
 
+class OwnCheckpoint:
+    class Function(torch.autograd.Function):
+        forward, backward = staticmethod(CheckpointFunction.forward), staticmethod(CheckpointFunction.backward)
+
+    def forward(self, x):
+        return self.Function.apply(self.net, True, x.clone().requires_grad_())
+
+
 class LeavesOutEncoder:
     def configure_optimizers(self):
         return torch.optim.SGD([each for name, each in self.named_parameters() if "encoder" not in name], lr=0.1)
@@ -174,6 +182,7 @@ FORMS = {
     "scales_in_place": ScalesInPlace,
     "checkpointed": Checkpointed,
     "reentrant": Reentrant,
+    "own_checkpoint": OwnCheckpoint,
     "before_transfer": BeforeTransfer,
     "start_hook": InStartHook,
     "inputs_in_step": in_step(flipped_inputs, flipped_inputs),

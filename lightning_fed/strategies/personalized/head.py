@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -23,6 +24,7 @@ from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
 from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
+from lightning_fed.strategies.personalized.recomputation import also_when_recomputed, recomputed_at_once
 
 Patterns = str | list[str] | None
 Kind = Literal["layers", "linear", "classifier"]  # any; one nn.Linear; one nn.Linear with a logit per class
@@ -38,6 +40,7 @@ class Tap:
 
     features: Tensor
     logits: Tensor
+    calls: int = 0
 
 
 class Head:
@@ -176,6 +179,16 @@ class Head:
         Raises:
             ValueError: if the block does not call the head.
         """
+        with also_when_recomputed(partial(self._hooked, replace)) as tap, recomputed_at_once(lambda: tap.calls):
+            yield tap
+        if not tap.calls:
+            raise MissingForward(
+                f"The step did not call the head {[*self._layers]}. Set head= to the classifier, and call it as "
+                "layer(x), not through layer.forward or torch.nn.functional."
+            )
+
+    @contextmanager
+    def _hooked(self, replace: Callable[[Tensor, Tensor], Tensor] | None) -> Iterator[Tap]:
         nothing = torch.empty(0)
         tap, layers = Tap(nothing, nothing), [*self._layers.values()]
         features, is_trained = nothing, False
@@ -186,6 +199,7 @@ class Head:
 
         def after(layer: nn.Module, args: tuple[Any, ...], logits: Tensor) -> Tensor:
             nonlocal is_trained
+            tap.calls += 1
             if torch.is_grad_enabled() or not is_trained:
                 tap.features, tap.logits = features, per_class(logits) if self.is_binary else logits.clone()
                 is_trained = torch.is_grad_enabled()
@@ -195,11 +209,6 @@ class Head:
             hooks.enter_context(layers[0].register_forward_pre_hook(before, with_kwargs=True))
             hooks.enter_context(layers[-1].register_forward_hook(after))
             yield tap
-        if tap.logits is nothing:
-            raise MissingForward(
-                f"The step did not call the head {[*self._layers]}. Set head= to the classifier, and call it as "
-                "layer(x), not through layer.forward or torch.nn.functional."
-            )
 
     def run(
         self, step: Callable[[], Any], batch: Any, replace: Callable[[Tensor, Tensor], Tensor] | None = None
@@ -224,14 +233,18 @@ class Head:
         def stop(features: Tensor, logits: Tensor) -> Tensor:
             if with_gradients and not torch.is_grad_enabled():  # an earlier pass, as for pseudo-labels
                 return logits
-            reached.append(Tap(tap.features, tap.logits))
+            reached.append(Tap(features, per_class(logits) if self.is_binary else logits))
             raise HeadReached
 
-        with restored_modes(module), unlogged(module), suppress(HeadReached), self.tapped(stop) as tap:
-            module.eval()
-            with torch.set_grad_enabled(with_gradients), module.trainer.precision_plugin.train_step_context():
-                training_loss(module, batch) if step is None else step()
+        with (
+            also_when_recomputed(partial(evaluated_up_to_head, module)),
+            self.tapped(stop) as tap,
+            torch.set_grad_enabled(with_gradients),
+            module.trainer.precision_plugin.train_step_context(),
+        ):
+            training_loss(module, batch) if step is None else step()
         tap = reached[0] if reached else tap
+        reached.clear()  # a checkpoint's graph refers to this list, and such a cycle is never collected
         dtype = torch.promote_types(tap.logits.dtype, torch.float32)
         if not with_gradients:  # the step may have enabled them itself
             tap = Tap(tap.features.detach(), tap.logits.detach())
@@ -254,6 +267,13 @@ class Head:
                 "needs one class per sample. Set head= to the classifier."
             )
         return labels
+
+
+@contextmanager
+def evaluated_up_to_head(module: LightningModule) -> Iterator[None]:
+    with restored_modes(module), unlogged(module), suppress(HeadReached):
+        module.eval()
+        yield
 
 
 @torch.no_grad()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
@@ -11,6 +12,7 @@ from torch.utils._pytree import tree_map
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT
 from lightning_fed.module_state.weight_views import OF_TORCH
+from lightning_fed.strategies.personalized.recomputation import also_when_recomputed, non_reentrant
 
 PRUNED = "_orig"  # what torch's pruning appends to a parameter's name
 
@@ -43,20 +45,30 @@ def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[No
     places += [(name.removesuffix(PRUNED), owner, key) for name, owner, key in places if name.endswith(PRUNED)]
     new = {id(owner[key]): tensors[name] for name, owner, key in places if name in tensors}
     buffers = {*map(id, module.buffers())}
-    swaps: list[tuple[Any, str, Any]] = [(owner, key, owner[key]) for _, owner, key in places if id(owner[key]) in new]
-    for owner, key, original in swaps:
-        tensor = new[id(original)]
-        is_weight, is_buffer = type(original) is nn.Parameter, id(original) in buffers
-        is_misaligned = bool(tensor.storage_offset() * tensor.element_size() % PARAMETER_ALIGNMENT)
-        owner[key] = tensor.to(original.device, original.dtype, copy=is_misaligned if is_weight else is_buffer)
-    substitutes = {id(original): owner[key] for owner, key, original in swaps}
+    swaps: list[tuple[Any, str, Any]] = []
+    for _, owner, key in places:
+        if (original := owner[key]) is not None and (tensor := new.get(id(original))) is not None:
+            is_weight, is_buffer = type(original) is nn.Parameter, id(original) in buffers
+            is_misaligned = bool(tensor.storage_offset() * tensor.element_size() % PARAMETER_ALIGNMENT)
+            is_copied = is_misaligned if is_weight else is_buffer
+            swaps.append((owner, key, tensor.to(original.device, original.dtype, copy=is_copied)))
+    substitutes = {id(owner[key]): tensor for owner, key, tensor in swaps}
     for owner, key, listed in listed_parameters(module):
-        swaps.append((owner, key, listed))
-        owner[key] = tree_map(lambda each: substitutes.get(id(each), each), listed)
+        swaps.append((owner, key, tree_map(lambda each: substitutes.get(id(each), each), listed)))
+    with also_when_recomputed(partial(assigned, swaps)), non_reentrant():
+        yield
+
+
+@contextmanager
+def assigned(entries: list[tuple[dict[str, Any], str, Any]]) -> Iterator[None]:
+    """Inside, each dictionary has this value at this key."""
+    originals = [(owner, key, owner[key]) for owner, key, _ in entries]
+    for owner, key, value in entries:
+        owner[key] = value
     try:
         yield
     finally:
-        for owner, key, original in swaps:
+        for owner, key, original in originals:
             owner[key] = original
 
 

@@ -1,0 +1,60 @@
+"""Checkpointing changes no result of a strategy that reads the head, or replaces logits or weights during a step."""
+
+from functools import cache
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule, seed_everything
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import TensorDataset
+
+from lightning_fed.data import ClientLoaders
+
+STRATEGIES = "fedproto", "fedsa", "fedgen", "fedftg", "fedetf", "fedloge", "fedem", "hyperfl", "pfedgate"
+
+
+class Segments(LightningModule):
+    def __init__(self, reentrant, penalty):
+        super().__init__()
+        self.reentrant, self.penalty = reentrant, penalty
+        self.body = nn.Sequential(nn.Linear(4, 8), nn.Tanh())
+        self.top = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Dropout(0.2), nn.Linear(8, 3), nn.LogSoftmax(1))
+
+    def forward(self, x):
+        for part in (self.body, self.top):
+            x = part(x) if self.reentrant is None else checkpoint(part, x, use_reentrant=self.reentrant)
+        return x
+
+    def training_step(self, batch, batch_idx):
+        x = batch[0].clone().requires_grad_()
+        loss = nn.functional.nll_loss(self(x), batch[1])
+        return loss + torch.autograd.grad(loss, x, create_graph=True)[0].square().sum() if self.penalty else loss
+
+    def predict_step(self, batch):
+        return self(batch[0])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.3)
+
+
+@cache
+def models(strategy, reentrant, penalty=False):
+    seed_everything(0)
+    data = [TensorDataset(torch.randn(6, 4).double(), torch.arange(6) % 3) for _ in range(3)]
+    trainer, module = silent_trainer(strategy, max_epochs=2, precision="64-true"), Segments(reentrant, penalty)
+    trainer.fit(module, ClientLoaders(data, batch_size=3))
+    return module.state_dict(), trainer.predict(module, ClientLoaders(data, batch_size=3))
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_the_models_are_the_same(strategy, reentrant, recwarn):
+    torch.testing.assert_close(models(strategy, reentrant), models(strategy, None), rtol=0, atol=1e-10)
+    assert not any("recomputes" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize("strategy", ["fedetf", "pfedgate"])
+def test_a_backward_pass_within_the_step_applies_the_change_once(strategy):
+    torch.testing.assert_close(models(strategy, False, True), models(strategy, None, True), rtol=0, atol=1e-10)
