@@ -142,3 +142,22 @@ def test_counts_that_differ_beside_averaged_buffers(sizes, warns):
 @pytest.mark.parametrize(("strategy", "warns"), [(GossipStrategy, False), (FedAvgStrategy, True)])
 def test_a_batch_hook_that_reads_the_previous_rounds_model(strategy, warns):
     assert heard("batch hook that may read weights", strategy, (8, 8), ReadsWeights()) == warns
+
+
+@pytest.mark.parametrize("clients_per_step", [1, CLIENTS])
+@pytest.mark.parametrize(
+    ("update", "warns"),
+    [
+        (torch.maximum, True),
+        (max, True),
+        (lambda old, new: torch.min(-new, old), True),
+        (lambda old, new: 0.9 * old + 0.1 * torch.maximum(old, new), False),
+        (lambda old, new: new, False),
+    ],
+)
+def test_a_running_extremum_in_a_buffer_warns(update, warns, clients_per_step, recwarn):
+    module = with_buffer(lambda self, x: self.limit.copy_(update(self.limit, x.max())))
+    module.shift.register_buffer("limit", torch.tensor(0.0))
+    strategy = FedAvgStrategy(num_clients=CLIENTS, clients_per_step=clients_per_step)
+    silent_trainer(strategy, max_epochs=1).fit(module, loader())
+    assert sum("'shift.limit' holds a running" in str(each.message) for each in recwarn) == warns

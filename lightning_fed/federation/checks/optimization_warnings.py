@@ -48,7 +48,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
     hooks, module = joint_step.hooks, trainer.lightning_module
     if federation.algorithm.changes_loss or any(rule.takes_second_pass for rule in federation.rules):
         warn_if_maximized(module)
-    if federation.algorithm.changes_loss and not (module._compiler_ctx or federation.policy.compile_clients):
+    is_compiled = module._compiler_ctx or federation.policy.compile_clients
+    if federation.algorithm.changes_loss and not is_compiled:
         from lightning_fed.step_watchers.recomputed_layers import watch_recomputed_layers
 
         watch_recomputed_layers(joint_step, type(federation.algorithm).__name__, patches)
@@ -91,6 +92,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
         if federation.sharding.size == 1:
             watch_late_initialization(hooks.local, patches)
+            if federation.bank.buffers.width and federation.policy.float_buffers == "mix" and not is_compiled:
+                from lightning_fed.step_watchers.running_extrema import watch_running_extrema
+
+                watch_running_extrema(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
             watch_lengths(trainer, partial(training_sets, trainer), patches)
