@@ -170,7 +170,7 @@ class Evaluation:
             if not args[0]:
                 rank_zero_warn(f"{problem}, so the global model predicts. {fix}")
             return step(batch, *args, **kwargs)
-        return self._steps.predict(owner, partial(on_unchanged_batch(step, batch), batch, *args, **kwargs))
+        return self._steps.predict(owner, partial(step, batch, *args, **kwargs))
 
     def _predicting_client(self, args: tuple[Any, ...]) -> int | None:
         return self._owner(args)

@@ -18,7 +18,7 @@ from lightning_fed.checks import check_choice
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
 from lightning_fed.module_state.snapshot import Snapshot
-from lightning_fed.second_pass import MissingForward, without_metrics
+from lightning_fed.second_pass import MissingForward, on_unchanged_batch, without_metrics
 from lightning_fed.strategies.clusters.clustered import ClusteredStrategy
 from lightning_fed.strategies.personalized.head import Head, Patterns, Tap
 from lightning_fed.strategies.personalized.label_check import check_labels
@@ -180,6 +180,7 @@ class MixtureStrategy(ClusteredStrategy):
     def run_evaluation_step(self, step: Callable[[], Any], batch: Any, client: int) -> Any:
         if self.predict_with == "cluster":
             return step()
+        step = on_unchanged_batch(step, batch)
         read, calls = partial(self.read, batch, step), []
         log_p = self.predictions(read)[0]
         prior = self.log_prior(self.omega[self.bank.slot(client)].to(log_p.device), self.embed(batch, read))
