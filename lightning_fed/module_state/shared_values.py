@@ -79,8 +79,9 @@ def hook_values(module: nn.Module, trainer: Any, known: Container[int]) -> Found
 
 
 def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]]) -> Found:
-    """The public attributes of parameters, the data module, the Trainer, hook objects and libraries' objects."""
+    """The public attributes of tensors, the data module, the Trainer, hook objects and libraries' objects."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
+    owners |= dict(module.named_buffers())
     owners["precision_plugin"] = getattr(trainer, "precision_plugin", None)
     of_data = getattr(owners["datamodule"], "__dict__", {})
     owners |= {f"datamodule.{key}": each for key, each in of_data.items() if isinstance(each, torch.utils.data.Dataset)}
@@ -94,6 +95,8 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             owners[path] = value
         elif isinstance(value, partial):
             yield from (((ATTACHED, f"{path}.keywords[{key!r}]"), each) for key, each in value.keywords.items())
+        elif isinstance(value, bytearray):
+            yield (ATTACHED, path), zlib.crc32(value[:MAX_NUMBERS])
         elif str(type(value).__module__).partition(".")[0] in PRINTED:
             yield (ATTACHED, path), hash(str(value))
     settings = inspect.signature(Trainer).parameters

@@ -107,6 +107,7 @@ def move_mean(net, x):
 @pytest.mark.parametrize(
     ("make", "change", "name"),
     [
+        (bytearray, lambda net, x: net.value.append(1), "value"),
         (lambda: partial(max, default=0), lambda net, x: net.value.keywords.update(default=x), "keywords['default']"),
         (lambda: array.array("d"), lambda net, x: net.value.append(x.mean()), "value"),
         (lambda: Fraction(1), lambda net, x: setattr(net, "value", net.value / 2), "value"),
@@ -148,3 +149,8 @@ def test_no_warning_without_shared_state():
     assert not warnings_of(Harmless())
     assert not warnings_of(Iterates(0.9**step for step in range(100)))
     assert not warnings_of(Global(), FedAvgStrategy(num_clients=1), DataLoader(regression(), 4))
+
+
+def test_the_attribute_of_a_buffer_is_shared():
+    (message,) = warnings_of(Holds(torch.nn.Buffer(torch.zeros(1)), lambda net, x: setattr(net.value, "latest", x)))
+    assert "the attribute net.value.latest, " in message
