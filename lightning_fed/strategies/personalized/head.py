@@ -22,9 +22,9 @@ from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_inf
 from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
+from lightning_fed.recomputation import also_when_recomputed, recomputed_at_once
 from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
-from lightning_fed.strategies.personalized.recomputation import also_when_recomputed, recomputed_at_once
 
 Patterns = str | list[str] | None
 Kind = Literal["layers", "linear", "classifier"]  # any; one nn.Linear; one nn.Linear with a logit per class

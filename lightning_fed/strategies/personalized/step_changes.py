@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT
 from lightning_fed.module_state.weight_views import OF_TORCH
-from lightning_fed.strategies.personalized.recomputation import also_when_recomputed, non_reentrant
+from lightning_fed.recomputation import also_when_recomputed, non_reentrant
 
 PRUNED = "_orig"  # what torch's pruning appends to a parameter's name
 
