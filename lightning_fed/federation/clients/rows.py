@@ -13,7 +13,6 @@ from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies, has_left
-from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.values import HOST
 from lightning_fed.module_state.weight_views import separate_views
 
@@ -136,11 +135,12 @@ class Rows:
         if num_rows > len(self._storage):
             self._storage = self._matrix = self._none_yet(self.in_host_memory)  # before there is a larger one
             shape = self._padded(num_rows)
-            self._storage = (
-                host_memory(shape, self._bound.dtype, page_locked=self._bound.is_cuda)
-                if self.in_host_memory
-                else self._bound.new_zeros(shape)
-            )
+            if self.in_host_memory:
+                from lightning_fed.federation.clients.host_memory import host_memory
+
+                self._storage = host_memory(shape, self._bound.dtype, page_locked=self._bound.is_cuda)
+            else:
+                self._storage = self._bound.new_zeros(shape)
         self._matrix = self._storage[:num_rows, : self.width]
 
     def _none_yet(self, on_host: bool = False) -> Tensor:
