@@ -227,3 +227,14 @@ def test_a_step_may_move_the_trainers_metrics_to_a_device():
             return self.net(x).mean()
 
     assert sum(fit(Moves("list")).total) == 78
+
+
+def test_a_sum_over_validation_steps_in_the_hyperparameters():
+    class Counts(AfterValidation):
+        def validation_step(self, x):
+            self.hparams.seen += len(x)
+
+    module = Counts("float")
+    module.hparams.seen = 0
+    with pytest.warns(UserWarning, match="clients' models change .*seen"):
+        fit(module, evaluate="clients")

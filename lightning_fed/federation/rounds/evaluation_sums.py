@@ -51,6 +51,8 @@ def watching_sums(module: LightningModule, evaluate: str, is_common: bool, step:
 def totals_of(layer: nn.Module) -> dict[str, Any]:
     """Values that change when a step adds to a sum, a list or a metric that counts samples."""
     parts = [(".".join(map(str, keys)), part) for keys, part in held_parts(layer) if keys]
+    if isinstance(hparams := vars(layer).get("_hparams"), dict):
+        parts += [(f"hparams.{key}", part) for key, part in hparams.items()]
     totals = {name: total_of(part) for name, part in [*parts, *layer.named_modules()]}
     return {name: total for name, total in totals.items() if total is not None}
 
