@@ -1,16 +1,17 @@
-"""Applies a strategy's changes to a forward pass also when ``torch.utils.checkpoint`` repeats it after the step."""
+"""Lets strategies and monitors change or differentiate a forward pass that uses ``torch.utils.checkpoint``."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch.utils import checkpoint
 
 from lightning_fed._lightning import _collect_rng_states, _set_rng_states
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 
 T = TypeVar("T")
 
@@ -35,23 +36,20 @@ def also_when_recomputed(change: Callable[[], AbstractContextManager[T]]) -> Ite
         is_active = False
 
 
-@contextmanager
-def non_reentrant() -> Iterator[None]:
-    """Convert reentrant checkpoints, whose nested backward passes would free the graph of computed weights."""
+def non_reentrant() -> AbstractContextManager[None]:
+    """Convert reentrant checkpoints, which rule out ``autograd.grad`` and free the graph of computed weights."""
 
     def convert(apply: Callable[..., Any], function: Callable[..., Any], preserves_rng: bool, *args: Any) -> Any:
         is_recomputed = torch.is_grad_enabled() and any(torch.is_tensor(each) and each.requires_grad for each in args)
-        if is_recomputed and torch._C._autograd._saved_tensors_hooks_is_enabled():
-            return checkpoint.checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserves_rng)
+        if is_recomputed and torch._C._autograd._saved_tensors_hooks_is_enabled():  # type: ignore[attr-defined]
+            with checkpoint.set_checkpoint_early_stop(False):  # a reentrant one repeats all side effects
+                return checkpoint.checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserves_rng)
         return apply(function, preserves_rng, *args)
 
-    with Patches() as patches:
-        patches.wrap(checkpoint.CheckpointFunction, "apply", convert)
-        yield
+    return also_when_recomputed(partial(wrapping_reentrant, convert))  # checkpoints can be nested
 
 
-@contextmanager
-def recomputed_at_once(latest: Callable[[], object]) -> Iterator[None]:
+def recomputed_at_once(latest: Callable[[], object]) -> AbstractContextManager[None]:
     """Give a graph to a reentrant checkpoint's activations if its first pass, which has none, changes ``latest()``.
 
     For the last layers that costs little memory, since the backward pass would begin by recomputing them.
@@ -66,6 +64,8 @@ def recomputed_at_once(latest: Callable[[], object]) -> Iterator[None]:
         torch.clear_autocast_cache()  # its copies of the weights have no graph
         return function(*args)
 
-    with Patches() as patches:
-        patches.wrap(checkpoint.CheckpointFunction, "apply", run)
-        yield
+    return wrapping_reentrant(run)
+
+
+def wrapping_reentrant(wrapper: Callable[..., Any]) -> Patch:
+    return Patch(checkpoint.CheckpointFunction, "apply", partial(wrapper, checkpoint.CheckpointFunction.apply))

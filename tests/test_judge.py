@@ -11,6 +11,7 @@ import torch
 from federations import silent_trainer
 from small_denoisers import batches, unet_config
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, TensorDataset, random_split
 
 from lightning_fed import FedAvgStrategy
@@ -225,3 +226,11 @@ def test_the_slopes_of_a_soup_include_statistics_and_weight_a_short_batch_less()
             assert f(w)[1] == pytest.approx([(f(w + e)[0] - f(w - e)[0]) / 2e-3 for e in np.eye(2) / 1e3], abs=2e-3)
             found.append(f(w)[0])
     assert found[1] == pytest.approx(found[0])
+
+
+def test_a_learned_soup_differentiates_a_reentrant_checkpoint():
+    models, module = [trained(Sorts, Points(), seed) for seed in range(2)], Sorts()
+    forward = module.net[-1].forward
+    module.net[-1].forward = lambda x: checkpoint(forward, x, use_reentrant=True)
+    found, expected = (learned_soup(models, Judge(each, Points())) for each in (module, Sorts()))
+    assert found == pytest.approx(expected)

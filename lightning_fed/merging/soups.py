@@ -34,6 +34,7 @@ from lightning_fed.merging.average import (
     weighted_sum,
 )
 from lightning_fed.merging.judge import Judge, has_statistics
+from lightning_fed.recomputation import non_reentrant
 from lightning_fed.second_pass import restored_modes, training_loss, untraced
 
 Score = Callable[[State], float]
@@ -160,7 +161,7 @@ def loss_of_weights(
                 slopes += [float((g * state[name].to(g)).sum()) for state in states.values()]
         return total, slopes
 
-    with untraced(module), restored_modes(module), torch.enable_grad():
+    with untraced(module), restored_modes(module), torch.enable_grad(), non_reentrant():
         module.eval()
         yield loss_and_slopes
 

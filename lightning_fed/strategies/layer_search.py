@@ -18,6 +18,7 @@ from lightning_fed.compression.compressor import Layer
 from lightning_fed.federation.module.dry_run import call_step, dry_run, first_minibatch, training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace, is_trainable, weight_layers
+from lightning_fed.recomputation import non_reentrant
 from lightning_fed.second_pass import on_gpu, restored_modes
 from lightning_fed.strategies.decisions import decided
 
@@ -155,7 +156,7 @@ def traced(module: LightningModule, batch: Any, step: Callable[[Any], Any], *, e
         for layer in module.modules():
             if evaluates or isinstance(layer, _NormBase):  # which may wait for other ranks, or reject one sample
                 layer.training = False
-        with trace.recording(), saved_tensors_hooks(without_values, lambda make: make()):
+        with trace.recording(), saved_tensors_hooks(without_values, lambda make: make()), non_reentrant():
             return Run(trace, step(on_device), False)
     return Run(trace, None, True)
 

@@ -1,6 +1,6 @@
 """Checkpointing changes no result of a strategy that reads the head, or replaces logits or weights during a step."""
 
-from functools import cache
+from functools import cache, partial
 
 import pytest
 import torch
@@ -8,8 +8,9 @@ from federations import silent_trainer
 from lightning.pytorch import LightningModule, seed_everything
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_fed.callbacks import GradientCoherence, SharpnessMonitor
 from lightning_fed.data import ClientLoaders
 
 STRATEGIES = "fedproto", "fedsa", "fedgen", "fedftg", "fedetf", "fedloge", "fedem", "hyperfl", "pfedgate"
@@ -24,7 +25,9 @@ class Segments(LightningModule):
 
     def forward(self, x):
         for part in (self.body, self.top):
-            x = part(x) if self.reentrant is None else checkpoint(part, x, use_reentrant=self.reentrant)
+            for reentrant in self.reentrant:  # from the innermost checkpoint outwards
+                part = partial(checkpoint, part, use_reentrant=reentrant)
+            x = part(x)
         return x
 
     def training_step(self, batch, batch_idx):
@@ -48,13 +51,31 @@ def models(strategy, reentrant, penalty=False):
     return module.state_dict(), trainer.predict(module, ClientLoaders(data, batch_size=3))
 
 
-@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("reentrant", [(False,), (True,)])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_the_models_are_the_same(strategy, reentrant, recwarn):
-    torch.testing.assert_close(models(strategy, reentrant), models(strategy, None), rtol=0, atol=1e-10)
+    torch.testing.assert_close(models(strategy, reentrant), models(strategy, ()), rtol=0, atol=1e-10)
     assert not any("recomputes" in str(each.message) for each in recwarn)
 
 
 @pytest.mark.parametrize("strategy", ["fedetf", "pfedgate"])
 def test_a_backward_pass_within_the_step_applies_the_change_once(strategy):
-    torch.testing.assert_close(models(strategy, False, True), models(strategy, None, True), rtol=0, atol=1e-10)
+    torch.testing.assert_close(models(strategy, (False,), True), models(strategy, (), True), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("kind", [GradientCoherence, SharpnessMonitor])
+def test_a_monitor_differentiates_a_reentrant_checkpoint(kind):
+    def curves(reentrant):
+        seed_everything(0)
+        monitor, data = kind(), TensorDataset(torch.randn(6, 4), torch.arange(6) % 3)
+        silent_trainer("auto", max_steps=1, callbacks=monitor).fit(Segments(reentrant, False), DataLoader(data, 6))
+        assert monitor.curves
+        return monitor.curves
+
+    torch.testing.assert_close(curves([True]), curves([]), rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize("reentrant", [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("strategy", ["fedloge", "pfedgate"])
+def test_nested_checkpoints(strategy, reentrant):
+    torch.testing.assert_close(models(strategy, reentrant), models(strategy, ()), rtol=0, atol=1e-10)

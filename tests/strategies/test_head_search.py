@@ -9,6 +9,7 @@ from federations import all_rows, silent_trainer
 from lightning.pytorch import LightningModule
 from ranks import run_ranks
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_fed as fed
@@ -328,3 +329,11 @@ def test_a_column_of_labels_before_shuffled_indices_is_found_in_a_dataset():
     dataset = TensorDataset(X, Y[:, None], torch.arange(16).roll(3))
     for labels in (labels_of(dataset), labels_of([*dataset]), labels_in_batches(DataLoader(dataset, 4), "loader")):
         assert labels.tolist() == Y.tolist()
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_a_head_under_activation_checkpointing(reentrant):
+    def loss(net, h, y):
+        return checkpoint(LOSSES["auxiliary"], net, h, y, use_reentrant=reentrant)
+
+    assert head_of(Net("fc a b c other", loss=loss)) == ["fc.weight", "fc.bias"]

@@ -33,6 +33,7 @@ from lightning_fed.curvature import Loss
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Snapshot
+from lightning_fed.recomputation import non_reentrant
 from lightning_fed.second_pass import isolated, restored_modes, training_loss, transferred
 from lightning_fed.sharpness.batch_graph import repeatable
 
@@ -259,6 +260,7 @@ def untouched(trainer: Trainer, module: LightningModule, mode: str) -> Iterator[
         restored_modes(module),
         as_consensus(trainer),
         isolated(module),
+        non_reentrant(),
         torch.compiler.set_stance("force_eager"),  # a compiled step has no second derivative
     ):
         if mode == "eval":

@@ -179,7 +179,7 @@ class Head:
         Raises:
             ValueError: if the block does not call the head.
         """
-        with also_when_recomputed(partial(self._hooked, replace)) as tap, recomputed_at_once(lambda: tap.calls):
+        with also_when_recomputed(partial(self._hooked, replace)) as tap:
             yield tap
         if not tap.calls:
             raise MissingForward(
@@ -205,7 +205,7 @@ class Head:
                 is_trained = torch.is_grad_enabled()
             return logits if replace is None else replace(features, logits)
 
-        with ExitStack() as hooks:
+        with ExitStack() as hooks, recomputed_at_once(lambda: tap.calls):
             hooks.enter_context(layers[0].register_forward_pre_hook(before, with_kwargs=True))
             hooks.enter_context(layers[-1].register_forward_hook(after))
             yield tap
