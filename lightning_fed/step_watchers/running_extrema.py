@@ -15,16 +15,16 @@ from torch.func import debug_unwrap
 from torch.overrides import TorchFunctionMode
 
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.shared_values import MAX_NUMBERS
 from lightning_fed.step_watchers.late_initialization import OF_TORCH
 
 COMPARISONS = {"min", "max", "minimum", "maximum", "fmin", "fmax", "lt", "le", "gt", "ge"}
+MAX_ENTRIES = 2**16  # of a watched buffer
 
 
 def watch_running_extrema(local: Any, patches: Patches) -> None:
     """The first step shows which buffers change, and the second one how."""
     own, is_first = patches.enter_context(Patches()), True
-    names = {each.name for each in local.bank.buffer_layers if each.size <= MAX_NUMBERS}
+    names = {each.name for each in local.bank.buffer_layers if each.size <= MAX_ENTRIES}
     names = {name for name in names if not name.endswith(OF_TORCH)}
 
     def buffers() -> dict[str, Tensor]:
