@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 import torch
 from torch.utils import checkpoint
+from torch.utils._pytree import tree_map_only
 
-from lightning_fed._lightning import _collect_rng_states, _set_rng_states
+from lightning_fed._lightning import _collect_rng_states, _set_rng_states, isolate_rng
 from lightning_fed._lightning.patches import Patch, Patches
 
 T = TypeVar("T")
@@ -22,8 +23,11 @@ def also_when_recomputed(change: Callable[[], AbstractContextManager[T]]) -> Ite
     is_active = True
 
     def create_frame(create: Callable[..., Any], recompute: Callable[..., None], *args: Any, **kwargs: Any) -> Any:
+        state = _collect_rng_states(include_cuda=False)  # torch restores only its own generators
+
         def recompute_changed(*inputs: Any) -> None:
-            with nullcontext() if is_active else change():
+            with nullcontext() if is_active else change(), isolate_rng(include_cuda=False):
+                _set_rng_states(state)
                 recompute(*inputs)
 
         return create(recompute_changed, *args, **kwargs)
@@ -62,7 +66,7 @@ def recomputed_at_once(latest: Callable[[], object]) -> AbstractContextManager[N
             return output
         _set_rng_states(state)
         torch.clear_autocast_cache()  # its copies of the weights have no graph
-        return function(*args)
+        return tree_map_only(torch.Tensor, torch.clone, function(*args))  # the caller may change it in place
 
     return wrapping_reentrant(run)
 

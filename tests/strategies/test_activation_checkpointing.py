@@ -1,5 +1,6 @@
 """Checkpointing changes no result of a strategy that reads the head, or replaces logits or weights during a step."""
 
+import random
 from functools import cache, partial
 
 import pytest
@@ -42,11 +43,23 @@ class Segments(LightningModule):
         return torch.optim.SGD(self.parameters(), 0.3)
 
 
+class ScaledInPlace(Segments):
+    def forward(self, x):
+        output = super().forward(x)
+        return (output if self.reentrant else output.clone()).mul_(0.5)
+
+
+class RandomDepth(Segments):
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.body.register_forward_hook(lambda layer, args, x: x.sin() if random.random() < 0.5 else x)
+
+
 @cache
-def models(strategy, reentrant, penalty=False):
+def models(strategy, reentrant, penalty=False, kind=Segments):
     seed_everything(0)
     data = [TensorDataset(torch.randn(6, 4).double(), torch.arange(6) % 3) for _ in range(3)]
-    trainer, module = silent_trainer(strategy, max_epochs=2, precision="64-true"), Segments(reentrant, penalty)
+    trainer, module = silent_trainer(strategy, max_epochs=2, precision="64-true"), kind(reentrant, penalty)
     trainer.fit(module, ClientLoaders(data, batch_size=3))
     return module.state_dict(), trainer.predict(module, ClientLoaders(data, batch_size=3))
 
@@ -79,3 +92,12 @@ def test_a_monitor_differentiates_a_reentrant_checkpoint(kind):
 @pytest.mark.parametrize("strategy", ["fedloge", "pfedgate"])
 def test_nested_checkpoints(strategy, reentrant):
     torch.testing.assert_close(models(strategy, reentrant), models(strategy, ()), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "kind"),
+    [("fedproto", ScaledInPlace), ("pfedgate", ScaledInPlace), ("fedftg", ScaledInPlace), ("pfedgate", RandomDepth)],
+)
+def test_code_that_only_a_reentrant_checkpoint_allows(strategy, kind):
+    found, expected = (models(strategy, reentrant, kind=kind) for reentrant in [(True,), ()])
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-10)
