@@ -183,7 +183,8 @@ class SampleGradients:
             with Patches() as patches:
                 for owner, name, number in self._places:
                     patches.callback(owner.__setitem__, name, owner[name])
-                    owner[name] = own_weights[number]
+                    weight = own_weights[number]  # a phase may have frozen its parameter
+                    owner[name] = weight if self.parameters[number].requires_grad else weight.detach()
                 for metric in self._metrics:
                     for method in ("forward", "update", "compute"):
                         patches.set(metric, method, skip_metric)
@@ -202,7 +203,8 @@ class SampleGradients:
             raise CannotVectorize("the samples have shared random numbers")
         if self._metrics and losses_B.isnan().any():
             raise CannotVectorize("the loss may use a metric")
-        found = torch.autograd.grad(scale * losses_B.sum(), [*weights, *self.parameters], allow_unused=True)
+        trained = [parameter for parameter in self.parameters if parameter.requires_grad]
+        found = torch.autograd.grad(scale * losses_B.sum(), [*weights, *trained], allow_unused=True)
         if any(gradient is not None for gradient in found[len(weights) :]):
             raise CannotVectorize("the step keeps its own reference to a parameter")
         return [torch.zeros_like(w) if gradient is None else gradient.to_dense() for w, gradient in zip(weights, found)]
