@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.utils._pytree import tree_map
 
 from lightning_fed._lightning import LightningModule, TrainerFn, isolate_rng, rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.compression.compressor import Layer
 from lightning_fed.federation.module.dry_run import call_step, dry_run, first_minibatch, training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -23,6 +24,7 @@ from lightning_fed.second_pass import on_gpu, restored_modes
 from lightning_fed.strategies.decisions import decided
 
 HEAD, ORDER = "head layer", "layer order"  # among the settings in a checkpoint
+MAX_OPTIMIZERS = 3  # substitutes that a dry run tries
 LARGE = 2**16  # elements of an activation that a dry run does not keep
 
 
@@ -122,15 +124,19 @@ def conclusive_run(module: LightningModule, batch: Any) -> Run | None:
     run = traced(module, batch, partial(call_forward, module), evaluates=True)
     if run.is_complete:
         return run
-    if not is_skipped:
-        run = traced(module, batch, partial(losses_with_optimizers, module))
-    return None if run.has_failed else run
+    runs = (
+        traced(module, batch, partial(losses_with_optimizers, module, count)) for count in range(MAX_OPTIMIZERS + 1)
+    )
+    return next((each for each in ([run] if is_skipped else runs) if not each.has_failed), None)
 
 
-def losses_with_optimizers(module: LightningModule, batch: Any) -> Any:
-    """For a step that reads its learning rate."""
-    module.trainer.strategy.setup_optimizers(module.trainer)
-    return training_losses(module, batch)
+def losses_with_optimizers(module: LightningModule, num_substitutes: int, batch: Any) -> Any:
+    """For a step that uses its optimizers. Those that depend on the length of the fit cannot be created yet."""
+    optimizers = [torch.optim.SGD(module.parameters(), 1e-3) for _ in range(num_substitutes)]
+    config = optimizers, [torch.optim.lr_scheduler.StepLR(each, 1) for each in optimizers]
+    with Patch(module, "configure_optimizers", lambda: config) if optimizers else nullcontext():
+        module.trainer.strategy.setup_optimizers(module.trainer)
+        return training_losses(module, batch)
 
 
 def evaluated_layers(module: Any, batch: Any) -> Iterator[Collection[str]]:
