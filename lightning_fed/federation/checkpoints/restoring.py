@@ -20,6 +20,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, 
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, norm_layers
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.federation import Federation
@@ -163,6 +164,20 @@ def restore_written(saved: FederationCheckpoint, federation: Federation) -> None
 def frozen_parameters(saved: FederationCheckpoint, bank: ClientBank) -> Iterator[tuple[Tensor, bool]]:
     """Each parameter, and whether it was frozen; matched by position, since names may have changed."""
     return zip(bank.parameters, (name in saved.header["frozen"] for name, _ in saved.header["layers"]["rows"]))
+
+
+@refusing_by_name
+def freeze_omitted(saved: FederationCheckpoint, bank: ClientBank, checkpoint: Mapping[str, Any]) -> bool:
+    """If the saved run had set up its optimizers again without frozen parameters, freeze these and return True."""
+    frozen = {parameter for parameter, is_frozen in frozen_parameters(saved, bank) if is_frozen}
+    omitted = any(
+        sum(len(group["params"]) for group in state["param_groups"]) < len(held_by([optimizer]))
+        for optimizer, state in zip(bank.training.given, checkpoint["optimizer_states"])
+        if not frozen.isdisjoint(held_by([optimizer]))
+    )
+    for parameter in frozen if omitted else ():
+        parameter.requires_grad_(False)
+    return omitted
 
 
 def require_own_clients(saved: FederationCheckpoint, federation: Federation) -> None:

@@ -280,10 +280,16 @@ class Checkpointing:
     def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
         """Restore their hyperparameters, and the rest of what the clients need to go on training."""
         from lightning_fed.federation.checkpoints.optimizer_states import unguard
+        from lightning_fed.federation.checkpoints.restoring import freeze_omitted, restore_training
 
+        trainer = self.fit.joint_step.module.trainer
         keeps_states = unguard(checkpoint, len(optimizers))
         if keeps_states and self.resume is not None:
             require_equal(self.resume.header["settings"], optimizer_names(optimizers), str(self.resume.path))
+        if self.resume is not None and freeze_omitted(self.resume, self.federation.bank, checkpoint):
+            trainer.strategy.setup_optimizers(trainer)
+            self.fit.take_new_optimizers()
+            optimizers = trainer.optimizers
         for optimizer, saved in zip(optimizers, checkpoint["optimizer_states"]):
             plain = plain_optimizer(optimizer)
             plain.load_state_dict(saved)
@@ -292,7 +298,6 @@ class Checkpointing:
         self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
-            from lightning_fed.federation.checkpoints.restoring import restore_training
             from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 
             restore_training(self.resume, self.federation.bank, keeps_states)
@@ -301,7 +306,6 @@ class Checkpointing:
             self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
             for logged in self.resume.logged:
                 self.fit.running.resume(logged)
-            trainer = self.fit.joint_step.module.trainer
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
