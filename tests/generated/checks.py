@@ -381,6 +381,8 @@ class Trial(RankChecks):
         moves = "Fine-tuning counts", "Fine-tuning also consumes"
         if getattr(strategy_class(p), "fine_tunes_all", False):  # else it changes only held-out clients
             moves += ("Fine-tuning also changes",)
+        if "uses_next_rate" in p and "foreign_scheduler" not in p:  # fine-tuning delays the epoch's update
+            moves += ("on_train_batch_end runs before the scheduler's",)
         if any(text.startswith(moves) for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"

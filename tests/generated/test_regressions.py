@@ -30,6 +30,19 @@ FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": T
 COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
 TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
 PROGRAMS = {
+    "DP-SGD stays vectorized in a phase with frozen parameters": (
+        "resume",
+        {"strategy": "fedsa-lora", "new_clients": 1, "sample_privacy": True},
+    ),
+    "optimizers that were set up again without frozen parameters": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 52, "drop_last": True, "save_at": 2, "freezes_in_step": True}
+        | {"reconfigures": True, "optimizer": "adam", "scheduler": "epochs"},
+    ),
+    "the head of a manual step whose schedule needs the length of the fit": (
+        "runs",
+        {"strategy": "ccvr", "two_optimizers": "together", "scheduler": "cosine", "snapshot": True},
+    ),
     "integer buffers are combined before a resumed round is planned": (
         "resume",
         {"strategy": "modest", "counts_classes": True, "updates_in_step": True, "save": "step", "save_at": 2},
@@ -1084,3 +1097,10 @@ def test_a_save_in_an_unfinished_round_does_not_hide_the_final_writes(writer, in
 def test_a_sharded_step_that_reads_the_optimizers_state_gets_a_warning(worker):
     verdict = worker.check({"strategy": "fedavg", "optimizer": "adamw", "reads_moments": True}, ["sharded"])["sharded"]
     assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict
+
+
+@pytest.mark.parametrize("omitted", [None, "scheduler", "new_clients", "uses_next_rate"])
+def test_a_hook_that_reads_the_rate_before_fine_tuning_gets_a_warning(omitted, in_tmp_path):
+    p = {"strategy": "fedrep", "scheduler": "epochs", "new_clients": 1, "uses_next_rate": True, "max_epochs": 1}
+    p.pop(omitted, None)
+    assert any("before the scheduler's step" in text for text in fit(p).warnings) == (omitted is None)

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.rounds.ends import first_phase_after_mix
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 
@@ -44,15 +45,26 @@ class SchedulerUpdate:
         intervals = {config.interval for config in module.trainer.lr_scheduler_configs}
         return "step" in intervals or bool(intervals and self._loop._num_ready_batches_reached())
 
+    def _follows_fine_tuning(self) -> bool:
+        """Whether the epoch's update would be due, but for the fine-tuning that ends this round."""
+        module, federation, part = self._local.module, self._local.federation, self._local.part
+        if not (part and part.is_last and module.automatic_optimization and federation.phases[-1].after_mix):
+            return False
+        return (
+            any(not config.reduce_on_plateau for config in module.trainer.lr_scheduler_configs)
+            and federation.round + 1 == federation.epoch_start + federation.sampler.rounds_per_epoch
+            and federation.position.joint_batch.phase + 1 == first_phase_after_mix(federation)
+        )
+
     def _must_wait(self) -> bool:
         """User code that steps a scheduler may change more than numbers in it and in the optimizer."""
         return is_in_use("lr_scheduler_step", self._local.module) or not self._local.schedulers.are_of_torch()
 
     def shown(self) -> AbstractContextManager[None]:
         """A context for a client's hooks."""
-        if not self._is_due():
+        if not ((is_due := self._is_due()) or self._follows_fine_tuning()):
             return nullcontext()
-        if not self._must_wait():
+        if is_due and not self._must_wait():
             return self._early()
         if self._is_outdated is None:
             from lightning_fed.step_watchers.rate_reads import watch_rate_reads
