@@ -44,8 +44,7 @@ def non_reentrant() -> AbstractContextManager[None]:
     """Convert reentrant checkpoints, which rule out ``autograd.grad`` and free the graph of computed weights."""
 
     def convert(apply: Callable[..., Any], function: Callable[..., Any], preserves_rng: bool, *args: Any) -> Any:
-        is_recomputed = torch.is_grad_enabled() and any(torch.is_tensor(each) and each.requires_grad for each in args)
-        if is_recomputed and torch._C._autograd._saved_tensors_hooks_is_enabled():  # type: ignore[attr-defined]
+        if needs_gradient(args) and torch._C._autograd._saved_tensors_hooks_is_enabled():  # type: ignore[attr-defined]
             with checkpoint.set_checkpoint_early_stop(False):  # a reentrant one repeats all side effects
                 return checkpoint.checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserves_rng)
         return apply(function, preserves_rng, *args)
@@ -66,9 +65,29 @@ def recomputed_at_once(latest: Callable[[], object]) -> AbstractContextManager[N
             return output
         _set_rng_states(state)
         torch.clear_autocast_cache()  # its copies of the weights have no graph
-        return tree_map_only(torch.Tensor, torch.clone, function(*args))  # the caller may change it in place
+        return without_checkpoint(function, *args)
 
     return wrapping_reentrant(run)
+
+
+def after_frozen_layers() -> AbstractContextManager[None]:
+    """Run a segment directly if no input requires a gradient: a reentrant checkpoint would give its weights none."""
+
+    def run(apply: Callable[..., Any], function: Callable[..., Any], preserves_rng: bool, *args: Any) -> Any:
+        if needs_gradient(args) or not torch.is_grad_enabled() or torch._C._are_functorch_transforms_active():
+            return apply(function, preserves_rng, *args)
+        return without_checkpoint(function, *args)
+
+    return wrapping_reentrant(run)
+
+
+def needs_gradient(args: tuple[Any, ...]) -> bool:
+    return torch.is_grad_enabled() and any(torch.is_tensor(each) and each.requires_grad for each in args)
+
+
+def without_checkpoint(function: Callable[..., Any], *args: Any) -> Any:
+    """Call a segment. Like a reentrant checkpoint's output, the result may be changed in place."""
+    return tree_map_only(torch.Tensor, torch.clone, function(*args))
 
 
 def wrapping_reentrant(wrapper: Callable[..., Any]) -> Patch:

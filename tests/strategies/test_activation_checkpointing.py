@@ -49,6 +49,12 @@ class ScaledInPlace(Segments):
         return (output if self.reentrant else output.clone()).mul_(0.5)
 
 
+class OnlyTop(Segments):
+    def forward(self, x):
+        features = self.body(x.detach())
+        return checkpoint(self.top, features, use_reentrant=True) if self.reentrant else self.top(features)
+
+
 class RandomDepth(Segments):
     def __init__(self, *args):
         super().__init__(*args)
@@ -100,4 +106,10 @@ def test_nested_checkpoints(strategy, reentrant):
 )
 def test_code_that_only_a_reentrant_checkpoint_allows(strategy, kind):
     found, expected = (models(strategy, reentrant, kind=kind) for reentrant in [(True,), ()])
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("strategy", ["fedrep", "hyperfl"])
+def test_a_reentrant_head_is_trained_while_the_body_is_frozen(strategy):
+    found, expected = (models(strategy, reentrant, kind=OnlyTop) for reentrant in [(True,), ()])
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-10)

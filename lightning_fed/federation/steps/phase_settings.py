@@ -44,6 +44,10 @@ class PhaseSettings:
         with Patches() as undo:
             if self._phases[phase].trains is not None and not self._module.automatic_optimization:
                 undo.wrap(self._module, "manual_backward", backward_if_trained)
+            if self._frozen[phase]:
+                from lightning_fed.recomputation import after_frozen_layers
+
+                undo.enter_context(after_frozen_layers())
             undo.callback(setattr, self, "_running", self._running)
             self._running = phase, undo
             self.freeze()
