@@ -337,3 +337,27 @@ def test_a_head_under_activation_checkpointing(reentrant):
         return checkpoint(LOSSES["auxiliary"], net, h, y, use_reentrant=reentrant)
 
     assert head_of(Net("fc a b c other", loss=loss)) == ["fc.weight", "fc.bias"]
+
+
+class TwoUpdates(Net):
+    """Trains an unrelated layer before or after the classifier."""
+
+    def __init__(self, order):
+        super().__init__("a b c fc other")
+        self.automatic_optimization, self.order = False, order
+
+    def training_step(self, batch, batch_idx):
+        x, y = batch
+        for name in self.order:
+            self.optimizers().zero_grad()
+            self.manual_backward(main_loss(self, self.features(x), y) if name == "fc" else self.other(x).tanh().mean())
+            self.optimizers().step()
+
+
+@pytest.mark.parametrize("kind", [fed.CCVRStrategy, fed.FedFTGStrategy])
+def test_a_manual_step_may_update_other_layers_before_it_calls_the_head(kind):
+    def weights(*order):
+        silent_trainer(kind(head="fc", seed=0), max_epochs=1).fit(module := TwoUpdates(order), data())
+        return module.state_dict(), module.trainer.global_step
+
+    torch.testing.assert_close(weights("other", "fc"), weights("fc", "other"))

@@ -68,6 +68,7 @@ def training_losses(module: LightningModule, batch: Any) -> Any:
         loss.backward(*args[:1], **kwargs | {"retain_graph": True})
 
     with Patches() as patches:
+        module.trainer.strategy.setup_optimizers(module.trainer)
         use_idle_optimizers(module, patches)
         patches.set(module, "manual_backward", backward)
         call_step(module.training_step, batch)
@@ -101,9 +102,8 @@ def first_minibatch(module: LightningModule, client: int) -> Any:
 
 
 def use_idle_optimizers(module: LightningModule, patches: Patches) -> None:
-    """Give a step with manual optimization temporary optimizers that do nothing."""
+    """Let the steps of optimizers and schedulers change nothing."""
     strategy = module.trainer.strategy
-    strategy.setup_optimizers(module.trainer)
     schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
     for stepper in (*strategy.optimizers, *strategy._lightning_optimizers, *schedulers):
         patches.set(stepper, "step", call_closure)

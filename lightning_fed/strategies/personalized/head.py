@@ -19,8 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_info, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
+from lightning_fed.federation.module.dry_run import use_idle_optimizers
 from lightning_fed.layer_trace import weight_layers
 from lightning_fed.recomputation import also_when_recomputed, recomputed_at_once
 from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
@@ -271,7 +273,10 @@ class Head:
 
 @contextmanager
 def evaluated_up_to_head(module: LightningModule) -> Iterator[None]:
-    with restored_modes(module), unlogged(module), suppress(HeadReached):
+    with restored_modes(module), unlogged(module), suppress(HeadReached), Patches() as patches:
+        if not module.automatic_optimization:  # the step may train other layers before it calls the head
+            use_idle_optimizers(module, patches)
+            patches.set(module, "manual_backward", lambda *args, **kwargs: None)
         module.eval()
         yield
 
