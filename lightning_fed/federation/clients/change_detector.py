@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
 from lightning_fed.federation.clients.frozen_copies import (
+    adopt_assigned,
     adopt_copy,
     adopt_parameter,
     adopt_snapshot,
@@ -92,10 +93,14 @@ class ChangeDetector:
         self.leaves.refresh(thorough)
 
     def adopt_copies(self) -> None:
-        """Turn replacements of frozen submodules into writes to the originals."""
+        """Turn replacements of frozen submodules, and of parameters during training, into writes to the originals."""
         for parent, name, original in self._frozen_children:
             if parent._modules.get(name) is not original:
                 adopt_copy(parent, name, original, self._modules.keys())
+        trainer = getattr(self._module, "_trainer", None)
+        for owner, name, weight in self._weights if trainer and trainer.training else ():
+            if (present := owner._parameters.get(name)) is not weight and type(present) is nn.Parameter:
+                adopt_assigned(owner, name, weight, self._module)
 
     def adopt_snapshots(self, *, for_good: bool) -> None:
         """The same for trainable copies from an epoch hook; unless ``for_good``, the original only takes the values."""

@@ -74,14 +74,31 @@ def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set
 
 def adopt_parameter(owner: nn.Module, name: str, original: nn.Parameter, module: Any, for_good: bool) -> None:
     """The same for a single parameter that no optimizer holds, such as statistics in a ``ParameterDict``."""
+    if original not in held_by(module.trainer.optimizers) and _copy_back(owner, name, original, module) and for_good:
+        owner._parameters[name] = original
+
+
+def adopt_assigned(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> None:
+    """For a step's ``self.codebook = nn.Parameter(...)``. No optimizer would train that, so the original is frozen."""
+    if _copy_back(owner, name, original, module):
+        original.requires_grad_(False).grad = None
+        owner._parameters[name] = original
+    else:
+        rank_zero_warn(
+            f"A training step has replaced the parameter {type(owner).__name__}.{name}, so the clients of a rank share "
+            "the new one, and it is not averaged. Keep its shape, and assign to its `.data`."
+        )
+
+
+def _copy_back(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> bool:
+    """Give a parameter the values of its replacement, unless that has another layout, is tied or is trained."""
     new = owner._parameters[name]
     assert new is not None
     is_alike = (new.shape, new.dtype) == (original.shape, original.dtype)
     uses = [each for _, each in module.named_parameters(remove_duplicate=False) if each is new or each is original]
-    if is_alike and len(uses) == 1 and held_by(module.trainer.optimizers).isdisjoint((new, original)):
-        original.data.copy_(new.data)
-        if for_good:
-            owner._parameters[name] = original
+    if fits := is_alike and len(uses) == 1 and new not in held_by(module.trainer.optimizers):
+        original.data.copy_(new.data.clone())  # it may be a view of the original
+    return fits
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:
