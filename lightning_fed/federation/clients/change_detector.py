@@ -12,14 +12,6 @@ import numpy as np
 from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
-from lightning_fed.federation.clients.frozen_copies import (
-    adopt_assigned,
-    adopt_copy,
-    adopt_parameter,
-    adopt_snapshot,
-    frozen_children,
-    is_never_trained,
-)
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import Place
@@ -96,20 +88,29 @@ class ChangeDetector:
         """Turn replacements of frozen submodules, and of parameters during training, into writes to the originals."""
         for parent, name, original in self._frozen_children:
             if parent._modules.get(name) is not original:
+                from lightning_fed.federation.clients.frozen_copies import adopt_copy
+
                 adopt_copy(parent, name, original, self._modules.keys())
         trainer = getattr(self._module, "_trainer", None)
         for owner, name, weight in self._weights if trainer and trainer.training else ():
             if (present := owner._parameters.get(name)) is not weight and type(present) is nn.Parameter:
+                from lightning_fed.federation.clients.frozen_copies import adopt_assigned
+
                 adopt_assigned(owner, name, weight, self._module)
 
     def adopt_snapshots(self, *, for_good: bool) -> None:
         """The same for trainable copies from an epoch hook; unless ``for_good``, the original only takes the values."""
         for parent, name, original in self._children:
             new = parent._modules.get(name)
-            if new is not original and new is not None and is_never_trained(new, self._module):
-                adopt_snapshot(parent, name, original, {*map(id, self._parts)}, for_good)
+            if new is not original and new is not None:
+                from lightning_fed.federation.clients.frozen_copies import adopt_snapshot, is_never_trained
+
+                if is_never_trained(new, self._module):
+                    adopt_snapshot(parent, name, original, {*map(id, self._parts)}, for_good)
         for owner, name, weight in self._weights:
             if (present := owner._parameters.get(name)) is not weight and present is not None:
+                from lightning_fed.federation.clients.frozen_copies import adopt_parameter
+
                 adopt_parameter(owner, name, weight, self._module, for_good)
 
     def new_state(self, thorough: bool, had_turn: bool) -> Iterator[tuple[Place, Any, Any]]:
@@ -171,6 +172,15 @@ class ChangeDetector:
             return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], self.common)
         is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
         return not is_same and is_data(old, self.common) and is_data(new, self.common)
+
+
+def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
+    """The outermost submodules whose parameters are all frozen, each after its parent and name."""
+    for name, child in parent.named_children():
+        if {parameter.requires_grad for parameter in child.parameters()} == {False}:
+            yield parent, name, child
+        else:
+            yield from frozen_children(child)
 
 
 def wraps_layer(place: Place) -> bool:

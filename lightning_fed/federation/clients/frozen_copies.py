@@ -5,7 +5,7 @@ Per-client state is bound to the original tensors. The original submodule theref
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Set
+from collections.abc import Set
 from contextlib import ExitStack
 from typing import Any
 
@@ -17,15 +17,6 @@ from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.values import equal
 
 INTERNAL = vars(nn.Module()).keys() - {"training"}
-
-
-def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
-    """The outermost submodules whose parameters are all frozen, each after its parent and name."""
-    for name, child in parent.named_children():
-        if {parameter.requires_grad for parameter in child.parameters()} == {False}:
-            yield parent, name, child
-        else:
-            yield from frozen_children(child)
 
 
 def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: Set[int]) -> None:
