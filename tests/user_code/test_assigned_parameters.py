@@ -9,7 +9,7 @@ from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import EControlStrategy, FedAvgStrategy
 from lightning_fed.data import ClientLoaders
 
 DATA = torch.arange(8.0).view(2, 4)
@@ -28,7 +28,7 @@ class Quantizer(LightningModule):
         return loss
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), 0.01, weight_decay=0.1)
+        return torch.optim.SGD(self.parameters() if self.period == 1 else [self.weight], 0.01, weight_decay=0.1)
 
 
 def by_hand(period, clients=2):
@@ -50,7 +50,7 @@ def fit(module, clients=2, epochs=2, resume=None, devices=1, **options):
 
 @pytest.mark.parametrize("period", [1, 2])
 @pytest.mark.parametrize(("clients", "per_step"), [(1, 1), (2, 1), (2, 2)])
-def test_each_client_has_its_own_and_no_optimizer_trains_it(period, clients, per_step):
+def test_each_client_has_its_own(period, clients, per_step):
     assert_close(fit(Quantizer(period), clients, clients_per_step=per_step).state_dict(), by_hand(period, clients))
 
 
@@ -71,3 +71,16 @@ def test_two_ranks():
 def test_another_shape_gets_a_warning_in_the_first_round():
     with pytest.warns(UserWarning, match=r"replaced the parameter Quantizer\.code"):
         fit(Quantizer(size=2), epochs=1)
+
+
+def test_it_stays_in_its_optimizer_with_a_warning():
+    with pytest.warns(UserWarning, match="stays in the optimizer"):
+        assert fit(Quantizer()).code.requires_grad
+
+
+def test_clients_of_one_model_assign_once_per_step():
+    silent_trainer(EControlStrategy(), max_steps=1).fit(
+        module := Quantizer(2), ClientLoaders([*map(DataLoader, DATA + 1)])
+    )
+    assert module.code.item() == (DATA[-1, 0] + 1) / 2
+    assert module.weight.item() < 1

@@ -29,6 +29,7 @@ class CommonRow:
     def end_turn(self) -> None:
         if not self._rows:
             return
+        self._bank.own.detector.adopt_copies()
         row = self._row()
         if self._layers is not self._bank.layers:  # the turn has unfrozen parameters
             self._rows = Columns((self._layers, self._bank.layers)).widened(self._rows, [row] * len(self._rows))

@@ -70,10 +70,15 @@ def adopt_parameter(owner: nn.Module, name: str, original: nn.Parameter, module:
 
 
 def adopt_assigned(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> None:
-    """For a step's ``self.codebook = nn.Parameter(...)``. No optimizer would train that, so the original is frozen."""
+    """For a step's ``self.codebook = nn.Parameter(...)``."""
     if _copy_back(owner, name, original, module):
-        original.requires_grad_(False).grad = None
         owner._parameters[name] = original
+        if original in held_by(module.trainer.optimizers):
+            rank_zero_warn(
+                f"A training step has assigned a new parameter to {type(owner).__name__}.{name}. The original takes "
+                "its values and, unlike in plain Lightning, stays in the optimizer: its gradient counts for clipping, "
+                "and steps that do not assign it train it. If that is not intended, leave it out of the optimizer."
+            )
     else:
         rank_zero_warn(
             f"A training step has replaced the parameter {type(owner).__name__}.{name}, so the clients of a rank share "
