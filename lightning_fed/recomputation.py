@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -74,9 +74,10 @@ def after_frozen_layers() -> AbstractContextManager[None]:
     """Run a segment directly if no input requires a gradient: a reentrant checkpoint would give its weights none."""
 
     def run(apply: Callable[..., Any], function: Callable[..., Any], preserves_rng: bool, *args: Any) -> Any:
-        if needs_gradient(args) or not torch.is_grad_enabled() or torch._C._are_functorch_transforms_active():
-            return apply(function, preserves_rng, *args)
-        return without_checkpoint(function, *args)
+        if torch.is_grad_enabled() and not (needs_gradient(args) or torch._C._are_functorch_transforms_active()):
+            with suppress(RuntimeError):  # it may not be differentiable; torch then warns of the missing gradients
+                return without_checkpoint(function, *args)
+        return apply(function, preserves_rng, *args)
 
     return wrapping_reentrant(run)
 
