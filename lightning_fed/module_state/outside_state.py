@@ -127,12 +127,16 @@ def watch_of(name: str, value: Any) -> Watch | None:
     if isinstance(value, (list, dict)) and len(value) > LARGE:
         return Watch(name, value.__len__, partial(truncate, value))
     if isinstance(value, (list, dict, set, deque)):
-        return Watch(name, partial(contents_of, value), partial(refill, value))
+        return watch_of_entries(name, value)
     if isinstance(value, np.ndarray) and value.flags.writeable and not isinstance(value, np.memmap):
         return Watch(name, value.copy, partial(undo_in_array, value))
     if is_generator(value):
         return Watch(name, lambda: (position_bytes(value), position_of(value)), partial(rewind, value))
     return None
+
+
+def watch_of_entries(name: str, container: Any) -> Watch:
+    return Watch(name, partial(contents_of, container), partial(refill, container))
 
 
 def watch_of_names(name: str, namespace: dict[str, Any]) -> Watch:

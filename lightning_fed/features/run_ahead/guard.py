@@ -21,7 +21,7 @@ from lightning_fed.federation.clients.values import ABSENT
 from lightning_fed.federation.plan.loader import JointDataset
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
-from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_entries, watch_of_names
 from lightning_fed.module_state.shared_values import checksum_of
 from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.step_watchers.gradient_reads import notice_gradient_reads
@@ -53,6 +53,7 @@ class Guard:
 
         self._watches = [*outside.watches, *(watch_of_names("", each) for each, _ in local.schedulers.attributes())]
         self._watches += [watch_of_names("", vars(each)) for each in local.federation.rules]
+        self._watches.append(watch_of_entries("", trainer.callbacks))
         stores = [vars(trainer), *(group for each in trainer.optimizers for group in each.param_groups)]
         self._of_steps = [(watch := watch_of_names("", store), watch.read()) for store in stores]
         self._flags = local.flags.read()

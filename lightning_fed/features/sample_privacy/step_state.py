@@ -29,6 +29,7 @@ class StepState(Snapshot):
         trainer: Any = module.trainer
         super().__init__({id(trainer.strategy), id(trainer.strategy.federation)}, usage)
         self.add(module)
+        self._references.add(trainer.callbacks)
         for callback in trainer.callbacks:
             if type(callback).__module__.partition(".")[0] not in LIBRARIES:
                 self.add_attributes(callback)

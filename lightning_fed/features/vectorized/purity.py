@@ -21,7 +21,7 @@ from lightning_fed.federation.clients.values import equal, is_stable_key
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
-from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_entries, watch_of_names
 
 MT19937_BYTES = 4 * 625  # 624 words and a position
 
@@ -149,6 +149,7 @@ class Purity:
             yield watch_of_names(type(owner).__name__, vars(owner))
         for group in self._groups():
             yield watch_of_names("param_groups", group)
+        yield watch_of_entries("trainer.callbacks", vars(trainer)["callbacks"])
 
 
 def generator_positions() -> dict[str, Any]:

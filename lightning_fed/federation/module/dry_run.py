@@ -37,6 +37,7 @@ def dry_run(
     snapshot.add_dict(vars(trainer.strategy))
     snapshot.add_dict(vars(trainer))
     with Patches() as stack:
+        stack.set(trainer, "callbacks", [*vars(trainer)["callbacks"]])
         stack.callback(snapshot.restore)
         for parameter in filter(is_writable, snapshot.parameters):  # the device may have no room for a second model
             data = untracked(parameter)
