@@ -18,6 +18,7 @@ UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data", "A gradient hook"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
+OF_SIMULATION += ("An epoch hook gives all clients the same",)
 UNEQUAL_WRITES = "A hook or a validation step has written different"
 GUESSED_STEPS = "training_step takes a varying number"
 OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES, GUESSED_STEPS

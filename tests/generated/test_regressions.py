@@ -924,6 +924,11 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         (NEW_CLIENT | {"personalize_every": "end"}, "Fine-tuning also continues", False),
         (UNEQUAL | {"decays_at_last_batch": True}, "sets different learning rates", False),
         ({"teacher": True}, "keeps its own", False),
+        *(
+            ({"strategy": name, "resets_teacher": True}, "gives all clients the same", name != "fedavg")
+            for name in ("fedper", "local", "fedavg")
+        ),
+        ({"strategy": "fedper", "teacher": True}, "gives all clients the same", False),
         *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
         *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),
         ({"rate_by_loss": True}, "at different learning rates", False),

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import product
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.optimizer_state import ADDED
 from lightning_fed.federation.clients.united_values import as_numbers
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.steps.hooks_in_use import federated_state_keys, is_in_use
-from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.federation.steps.hooks_in_use import federated_state_keys, wrap_hooks
 from lightning_fed.module_state.tensor_subclasses import local_part
 
 HOOKS = "on_train_epoch_start", "on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"
@@ -27,7 +25,6 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
     """Compare the optimizers' states around each of the user's epoch hooks."""
     training, is_private = federation.bank.training, federation.algorithm.hides_clients
     is_only_state = federation.num_clients == 1 or federation.algorithm.one_model
-    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
     kept = {ADDED, *federated_state_keys(module)}
 
     def shared(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -55,10 +52,7 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
             optimizer.state = present
         return result
 
-    for owner, hook in product((module, *callbacks), HOOKS):
-        if is_users(type(owner).__module__) and is_in_use(hook, owner, None if owner is module else Callback):
-            patches.hide_from_copies(owner)
-            patches.wrap(owner, hook, shared)
+    wrap_hooks(module, HOOKS, shared, patches)
 
 
 def pass_on(before: Norms, shown: State, states: tuple[State, ...], is_cleared: bool) -> bool:

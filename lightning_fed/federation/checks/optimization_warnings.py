@@ -92,6 +92,13 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
         if federation.sharding.size == 1:
             watch_late_initialization(hooks.local, patches)
+            has_personal = (
+                federation.bank.num_shared < federation.bank.rows.width or not federation.algorithm.has_consensus
+            )
+            if has_personal or federation.policy.optimizer_state == "keep":
+                from lightning_fed.federation.checks.hook_copies import watch_hook_copies
+
+                watch_hook_copies(federation, module, patches)
             if federation.bank.buffers.width and federation.policy.float_buffers == "mix" and not is_compiled:
                 from lightning_fed.step_watchers.running_extrema import watch_running_extrema
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import SGD, Optimizer
 
-from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature
+from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature, rank_zero_warn
 from lightning_fed.checks import check_kinds, check_names, given
 from lightning_fed.federation.callbacks.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
@@ -171,14 +171,20 @@ def check_optimizers_are_known(federation: Federation, module: LightningModule, 
 def check_stepped(federation: Federation, module: LightningModule) -> None:
     """Raise a ValueError for a tensor that an optimizer trains beside the module, which clients would share."""
     known = {id(parameter) for parameter in module.parameters()}
-    for optimizer in with_inner(module.trainer.optimizers) if federation.num_clients > 1 else ():
-        for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
-            if id(parameter) not in known:
+    for optimizer in with_inner(module.trainer.optimizers):
+        for parameter in (
+            each for group in optimizer.param_groups for each in group["params"] if id(each) not in known
+        ):
+            if federation.num_clients > 1:
                 raise ValueError(
                     f"{type(optimizer).__name__} trains a tensor of shape {list(parameter.shape)} that is not a "
                     f"parameter of {type(module).__name__}, so clients would share it. Make it an nn.Parameter, and "
                     "put layers into an nn.ModuleList instead of a list."
                 )
+            rank_zero_warn(
+                f"{type(optimizer).__name__} holds a tensor that is not a registered parameter. The strategy may "
+                "replace it by a copy, which is then not trained. Make it an nn.Parameter of the module."
+            )
 
 
 def listed_patterns(patterns: str | Sequence[str] | None, setting: str = "own_parameters") -> Sequence[str]:

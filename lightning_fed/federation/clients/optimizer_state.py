@@ -78,6 +78,17 @@ def fresh_state(initial: Any) -> OptimizerState:
     return state
 
 
+class InitialState(dict[Any, Any]):
+    """Shows hooks the copies of the weights that a new client would start with, such as Lookahead's slow ones."""
+
+    def __init__(self, keys: set[Any]) -> None:
+        self._keys = keys
+
+    def __missing__(self, parameter: Any) -> Any:
+        weights = {key: parameter.detach().clone() for key in self._keys if isinstance(parameter, Tensor)}
+        return self.setdefault(parameter, weights)
+
+
 def callback_state(
     states: list[OptimizerState], names: Mapping[Tensor, str], keys: set[str], optimizer: Optimizer
 ) -> OptimizerState:

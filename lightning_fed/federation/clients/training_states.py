@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import combinations
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.optimizer_state import (
     ADDED,
     Entries,
     GroupEntries,
+    InitialState,
     OptimizerState,
     callback_state,
     fresh_state,
@@ -352,8 +353,8 @@ class TrainingStates:
 
     def detach(self) -> list[Entries]:
         """Leave no client's state in the optimizers; returns what they had in their parameter groups."""
-        for optimizer in self.optimizers:
-            optimizer.state = defaultdict(dict)
+        for optimizer, keys in zip(self.optimizers, self._keys_of_weights):
+            optimizer.state = cast(Any, InitialState(keys)) if keys else defaultdict(dict)
         self.swaps += 1
         return self.entries.take()
 

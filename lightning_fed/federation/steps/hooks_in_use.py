@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from itertools import product
 from typing import Any
 
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, MixedPrecision, Precision, is_overridden
-from lightning_fed._lightning.patches import without_patches
+from lightning_fed._lightning.patches import Patches, without_patches
+from lightning_fed.federation.clients.parameters import held_by
+from lightning_fed.module_state.shared_values import is_users
 
 IN_A_STEP = ("on_before_zero_grad", "on_before_backward", "on_after_backward", "on_before_optimizer_step")
 CLIPPING = "configure_gradient_clipping", "clip_gradients"
@@ -47,10 +51,12 @@ def hooks_of_a_step(module: LightningModule, plugin: Precision) -> list[str]:
     If nobody does, Lightning's dispatch of a dozen empty hooks, which costs as much as a small model's step, is left
     out; the arithmetic is the same.
     """
+    registered = {*module.parameters()}  # the engine clears only their gradients
+    optimizers = [each for each in module.trainer.optimizers if has_own_zero_grad(each) or held_by([each]) - registered]
     return [
         *overridden_in_callbacks(module, IN_A_STEP),
         *(f"{type(module).__name__}.{hook}" for hook in OF_MODULE if is_in_use(hook, module)),
-        *(f"{type(each).__name__}.zero_grad" for each in module.trainer.optimizers if has_own_zero_grad(each)),
+        *(f"{type(each).__name__}.zero_grad" for each in optimizers),
         *(
             f"{type(plugin).__name__}.{hook}"
             for hook in OF_PRECISION
@@ -98,3 +104,12 @@ def precision_context_is_empty(plugin: Precision) -> bool:
         type(plugin).train_step_context is Precision.train_step_context
         and type(plugin).forward_context is Precision.forward_context
     )
+
+
+def wrap_hooks(module: LightningModule, hooks: Sequence[str], wrapper: Callable[..., Any], patches: Patches) -> None:
+    """Wrap those that the user's module and callbacks override."""
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    for owner, hook in product((module, *callbacks), hooks):
+        if is_users(type(owner).__module__) and is_in_use(hook, owner, None if owner is module else Callback):
+            patches.hide_from_copies(owner)
+            patches.wrap(owner, hook, wrapper)
