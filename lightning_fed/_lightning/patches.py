@@ -110,3 +110,10 @@ def without_patches(owner: object, state: Any) -> Any:
         return state
     originals = {name: patches[0].original for name in state if (patches := ACTIVE.get((id(owner), name)))}
     return {name: value for name, value in {**state, **originals}.items() if value is not MISSING}
+
+
+def unpatched_state(owner: object, state_dict: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wraps a ``state_dict`` method that may return all attributes, and so the patched ones."""
+    state = state_dict(*args, **kwargs)
+    methods = [name for name, value in state.items() if callable(value)] if isinstance(state, dict) else []
+    return without_patches(owner, state) if any((id(owner), name) in ACTIVE for name in methods) else state

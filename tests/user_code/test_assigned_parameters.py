@@ -84,3 +84,15 @@ def test_clients_of_one_model_assign_once_per_step():
     )
     assert module.code.item() == (DATA[-1, 0] + 1) / 2
     assert module.weight.item() < 1
+
+
+class FreezesByAssignment(Quantizer):
+    def training_step(self, x, batch_idx):
+        if self.global_step == 0:
+            self.code = nn.Parameter(x + 1, requires_grad=False)
+        return (self.weight * x - self.code).square().mean()
+
+
+@pytest.mark.parametrize("clients", [1, 2])
+def test_a_frozen_replacement_stays_frozen(clients):
+    assert fit(FreezesByAssignment(), clients).code.item() == DATA[:clients, 0].mean() + 1

@@ -3,7 +3,8 @@
 import pytest
 import torch
 from federations import silent_trainer
-from lightning.pytorch import LightningModule
+from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
 from torch.utils.data import DataLoader
 
 from lightning_fed import FedAvgStrategy
@@ -77,3 +78,21 @@ def test_after_a_reset_the_slow_weights_are_the_global_model():
 def test_validating_one_clients_slow_weights_gets_a_warning():
     with pytest.warns(UserWarning, match="loaded weights from the optimizer's state"):
         fit(ValidatesSlowWeights(), FedAvgStrategy(num_clients=2, optimizer_state="keep"))
+
+
+@pytest.mark.parametrize("state_of", [vars, lambda callback: {"state_dict": 1}])
+def test_watching_a_callbacks_hooks_leaves_its_state_unchanged(state_of):
+    class Watched(Callback):
+        def on_validation_start(self, trainer, module):
+            pass
+
+        def state_dict(self):
+            return {key: value for key, value in state_of(self).items() if not key.startswith("log")}
+
+    watched, states = Watched(), []
+    reader = LambdaCallback(on_train_epoch_end=lambda *_: states.append(watched.state_dict()))
+    trainer = silent_trainer(
+        FedAvgStrategy(num_clients=2, optimizer_state="keep"), max_epochs=1, callbacks=[watched, reader]
+    )
+    trainer.fit(ValidatesSlowWeights(), DataLoader(torch.ones(4)))
+    assert states == [Watched().state_dict()]

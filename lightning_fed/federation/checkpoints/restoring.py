@@ -6,13 +6,14 @@ import copy
 import math
 import warnings
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.compression import Layer
@@ -167,12 +168,12 @@ def frozen_parameters(saved: FederationCheckpoint, bank: ClientBank) -> Iterator
 
 
 @refusing_by_name
-def freeze_omitted(saved: FederationCheckpoint, bank: ClientBank, checkpoint: Mapping[str, Any]) -> bool:
+def freeze_omitted(saved: FederationCheckpoint, bank: ClientBank, pairs: Iterable[tuple[Optimizer, Any]]) -> bool:
     """If the saved run had set up its optimizers again without frozen parameters, freeze these and return True."""
     frozen = {parameter for parameter, is_frozen in frozen_parameters(saved, bank) if is_frozen}
     omitted = any(
         sum(len(group["params"]) for group in state["param_groups"]) < len(held_by([optimizer]))
-        for optimizer, state in zip(bank.training.given, checkpoint["optimizer_states"])
+        for optimizer, state in pairs
         if not frozen.isdisjoint(held_by([optimizer]))
     )
     for parameter in frozen if omitted else ():

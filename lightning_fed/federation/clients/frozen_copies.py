@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.values import equal
+from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 INTERNAL = vars(nn.Module()).keys() - {"training"}
 
@@ -71,9 +72,13 @@ def adopt_parameter(owner: nn.Module, name: str, original: nn.Parameter, module:
 
 def adopt_assigned(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> None:
     """For a step's ``self.codebook = nn.Parameter(...)``."""
+    if is_sharded(original):  # FSDP shows the gathered one
+        return
     if _copy_back(owner, name, original, module):
+        if not owner.get_parameter(name).requires_grad:
+            original.requires_grad_(False)
         owner._parameters[name] = original
-        if original in held_by(module.trainer.optimizers):
+        if original.requires_grad and original in held_by(module.trainer.optimizers):
             rank_zero_warn(
                 f"A training step has assigned a new parameter to {type(owner).__name__}.{name}. The original takes "
                 "its values and, unlike in plain Lightning, stays in the optimizer: its gradient counts for clipping, "

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import product
 from typing import Any
 
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, MixedPrecision, Precision, is_overridden
-from lightning_fed._lightning.patches import Patches, without_patches
+from lightning_fed._lightning.patches import Patches, unpatched_state, without_patches
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.module_state.shared_values import is_users
 
@@ -113,3 +114,5 @@ def wrap_hooks(module: LightningModule, hooks: Sequence[str], wrapper: Callable[
         if is_users(type(owner).__module__) and is_in_use(hook, owner, None if owner is module else Callback):
             patches.hide_from_copies(owner)
             patches.wrap(owner, hook, wrapper)
+            if owner is not module and is_in_use("state_dict", owner, Callback):
+                patches.wrap(owner, "state_dict", partial(unpatched_state, owner))

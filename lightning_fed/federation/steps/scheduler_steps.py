@@ -15,7 +15,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer
-from lightning_fed._lightning.patches import Patch, Patches, without_patches
+from lightning_fed._lightning.patches import Patch, Patches, unpatched_state, without_patches
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import SHORT, inner_of
 from lightning_fed.federation.federation import Federation
@@ -191,11 +191,6 @@ def unpatched_step(scheduler: Any, /, *args: Any, **kwargs: Any) -> Any:
     """The user may have replaced ``step`` on the object."""
     step = without_patches(scheduler, vars(scheduler)).get("step") or partial(type(scheduler).step, scheduler)
     return step(*args, **kwargs)
-
-
-def unpatched_state(scheduler: Any, state_dict: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """A scheduler's state has all its attributes, which in a turn include the replaced methods."""
-    return without_patches(scheduler, state_dict(*args, **kwargs))
 
 
 def schedulers_in(owner: Any) -> Iterator[LRScheduler]:

@@ -286,11 +286,12 @@ class Checkpointing:
         keeps_states = unguard(checkpoint, len(optimizers))
         if keeps_states and self.resume is not None:
             require_equal(self.resume.header["settings"], optimizer_names(optimizers), str(self.resume.path))
-        if self.resume is not None and freeze_omitted(self.resume, self.federation.bank, checkpoint):
+        states = checkpoint["optimizer_states"]
+        if self.resume is not None and freeze_omitted(self.resume, self.federation.bank, zip(optimizers, states)):
             trainer.strategy.setup_optimizers(trainer)
             self.fit.take_new_optimizers()
             optimizers = trainer.optimizers
-        for optimizer, saved in zip(optimizers, checkpoint["optimizer_states"]):
+        for optimizer, saved in zip(optimizers, states):
             plain = plain_optimizer(optimizer)
             plain.load_state_dict(saved)
             for group, settings in zip(optimizer.param_groups, plain.param_groups):
