@@ -19,6 +19,7 @@ from lightning_fed.module_state.generators import is_generator, position_of, set
 from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours, is_plain_object
 from lightning_fed.module_state.references import References, is_unchanged
 from lightning_fed.module_state.script_modules import stores_of
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 IMMUTABLE = {bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, type(lambda: None)}
 INTERNAL = {*vars(nn.Module()), "_trainer", "_defaults", "_persistent", "_reductions", "_metric_attributes"}
@@ -78,6 +79,7 @@ class Snapshot:
         self._reused: list[References] = []
         self._lengths: list[tuple[list[Any], int, Hashable]] = []
         self._tensors: list[tuple[Tensor, Tensor, Tensor | None, bool]] = []
+        self._gradients: list[tuple[Tensor, Tensor | None]] = []
         self._sparse: list[tuple[Tensor, int, Tensor]] = []
         self._arrays: list[tuple[np.ndarray, np.ndarray, Hashable]] = []
         self._versions: list[tuple[Tensor, int, Hashable, bool]] = []
@@ -188,6 +190,8 @@ class Snapshot:
             self._add_sparse(tensor)
         if not is_writable(tensor):
             return
+        if is_variable(tensor):
+            self._gradients.append((tensor, None if tensor.grad is None else tensor.grad.clone()))
         data, copies = untracked(tensor), True
         may_be_constant = name is not None and name not in self._usage.written and not tensor.is_inference()
         if may_be_constant and (expect_constant or data.nbytes > LARGE_BYTES):
@@ -233,6 +237,8 @@ class Snapshot:
             references.restore()
         for saved_tensor in self._tensors:
             restore_tensor(*saved_tensor)
+        for tensor, gradient in self._gradients:
+            tensor.grad = None if gradient is None else gradient.clone()
         for tensor, version, earlier in self._sparse:
             if tensor._version != version:
                 tensor.copy_(earlier)

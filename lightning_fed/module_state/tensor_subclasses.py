@@ -24,6 +24,20 @@ def clone(tensor: Tensor) -> Tensor:
     return _with_attributes(Tensor.clone(tensor), tensor)
 
 
+def is_variable(value: Any) -> bool:
+    """Whether autograd accumulates a gradient in it, although it is no parameter: a perturbation, for example."""
+    if not isinstance(value, Tensor) or not value.requires_grad or isinstance(value, nn.Parameter):
+        return False
+    return not getattr(value._base, "requires_grad", False) and value.is_leaf  # which raises for an outdated view
+
+
+def variable(values: Tensor, gradient: Tensor | None = None) -> Tensor:
+    """Such a tensor, in the memory of another."""
+    made = detach(values).requires_grad_()
+    made.grad = gradient
+    return made
+
+
 def is_sharded(value: Any) -> bool:
     """Whether it is a DTensor; without importing that class, which takes a second."""
     return isinstance(value, Tensor) and type(value) is not Tensor and hasattr(value, "to_local")

@@ -41,9 +41,10 @@ def test_one_client_clears_the_gradient_of_an_optimized_buffer():
     torch.testing.assert_close(found.state_dict(), expected.state_dict())
 
 
-def test_an_unregistered_tensor_gets_a_warning():
+def test_one_client_trains_an_unregistered_tensor_with_a_warning():
     with pytest.warns(UserWarning, match="not a registered parameter"):
-        fit(Product(), FedAvgStrategy(num_clients=1))
+        module = fit(Product(), FedAvgStrategy(num_clients=1))
+    torch.testing.assert_close(module.factor, fit(Product(), "auto").factor)
 
 
 class Lookahead(torch.optim.SGD):

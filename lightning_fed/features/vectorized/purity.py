@@ -22,6 +22,7 @@ from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
 from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_entries, watch_of_names
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 MT19937_BYTES = 4 * 625  # 624 words and a position
 
@@ -73,6 +74,9 @@ class Purity:
             others = [*trainer.callbacks, trainer.datamodule]  # type: ignore[attr-defined]
             outside = OutsideState(module, others, known)
             outside.include(graph.nodes.values(), [(place.name, leaf) for place, leaf in graph.leaves])
+            tensors = [*module.named_buffers(), *((place.name, leaf) for place, leaf in graph.leaves)]
+            for name in (name for name, tensor in tensors if is_variable(tensor)):
+                raise CannotVectorize(f"`{name.removesuffix(CONTENTS)}` would accumulate the gradients of all clients")
             self._check_lookups([*graph.nodes.values(), *outside.seen.values()])
             self._found = graph, trainer.current_epoch, outside
         if self.outside.iterators:

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.optim import SGD
 
-from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
@@ -16,6 +16,7 @@ from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
 from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.module_state.tensor_subclasses import is_variable
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.second_pass import warn_if_maximized
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
@@ -35,6 +36,16 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
                 f"Rounds have one step and reset the state of {type(optimizer).__name__}, so momentum and moment "
                 "estimates have no effect. Pass optimizer_state='keep' in a new run, or 'reset' if this is intended."
             )
+
+
+def warn_of_buffer_gradients(federation: Federation, module: LightningModule) -> None:
+    """Each client has its own values of an averaged buffer, but the tensor is one object."""
+    averaged = {layer.name for layer in federation.bank.buffer_layers}
+    if names := [name for name, buffer in module.named_buffers() if name in averaged and is_variable(buffer)]:
+        rank_zero_warn(
+            f"The buffer {names[0]!r} requires a gradient, which the clients of a rank share. If training uses that "
+            "gradient, register the buffer with persistent=False; otherwise detach it."
+        )
 
 
 def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> None:
@@ -61,6 +72,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             "average afterwards. Clip, check or log the whole gradient in on_before_optimizer_step."
         )
     if federation.num_clients > 1:
+        warn_of_buffer_gradients(federation, module)
         if (metrics := named_metrics(module)) and not module._compiler_ctx:
             from lightning_fed.step_watchers.metric_reads import MetricReads
 

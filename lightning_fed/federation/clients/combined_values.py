@@ -26,6 +26,7 @@ from lightning_fed.federation.clients.shared_writes import SharedWrites
 from lightning_fed.federation.clients.united_values import Union, as_numbers
 from lightning_fed.federation.clients.values import (
     ABSENT,
+    atoms_of,
     copied,
     entries_of,
     equal,
@@ -33,6 +34,7 @@ from lightning_fed.federation.clients.values import (
 )
 from lightning_fed.federation.clients.weight_copies import WeightCopies
 from lightning_fed.module_state.installed_hooks import InstalledHooks
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 FLAGS = bool, str
 
@@ -247,7 +249,10 @@ class CombinedValues:
             else:
                 united = self._union.of(name, values if name in combined else values[:1], numbers)
                 for path, tensor in copies.find(name, united) if means else ():
-                    tensor.copy_(means.get(path, tensor))
+                    tensor.detach().copy_(means.get(path, tensor))
+                for stored in atoms_of(united, self.detector.common) if name not in self._allocated else ():
+                    if is_variable(stored):  # such as a step's input, which a hook may convert to NumPy
+                        stored.requires_grad_(False)
                 self._of_all[name] = self._results.ordered(name, united)
 
     def show(self) -> None:

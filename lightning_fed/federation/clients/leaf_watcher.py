@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.values import SMALL_BYTES, copied, equal
 from lightning_fed.federation.clients.write_tracker import WriteTracker, is_plain
 from lightning_fed.module_state.checksums import checksum, mark
 from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 
 @dataclass(eq=False, slots=True)
@@ -126,12 +127,13 @@ class LeafWatcher:
         return is_doubted or not self._is_clean(watch, thorough)
 
     def changed(self, thorough: bool) -> list[Watch]:
-        """Those that differ from their baselines. A ``thorough`` check also finds unrecorded writes."""
+        """Those that differ from their baselines or have a gradient. A ``thorough`` check also finds unrecorded writes."""
         found = []
         for watch in self.watches.values():
-            if watch.baseline is None or not self._may_differ(watch, thorough):
+            has_gradient = is_variable(watch.value) and watch.value.grad is not None
+            if watch.baseline is None or not (has_gradient or self._may_differ(watch, thorough)):
                 continue
-            if watch.differs():
+            if has_gradient or watch.differs():
                 found.append(watch)
             elif watch.mark and not self._is_clean(watch, thorough):
                 watch.is_read = not watch.is_on_host and watch.mark == mark(watch.value)

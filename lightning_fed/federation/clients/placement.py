@@ -19,6 +19,7 @@ from torch import Tensor
 
 from lightning_fed.federation.clients.values import HOST, entries_of, is_container, is_data_object, rebuilt
 from lightning_fed.module_state.generators import generator_on
+from lightning_fed.module_state.tensor_subclasses import is_variable, variable
 
 
 @dataclass
@@ -50,6 +51,8 @@ def has_parts(value: Any) -> bool:
 
 def moved(value: Any, device: torch.device) -> Any:
     """``value`` with every tensor and torch generator in it on ``device``."""
+    if is_variable(value) and value.device != device:
+        return variable(value.to(device), moved(value.grad, device))
     if isinstance(value, Tensor):
         return value.to(device)
     if isinstance(value, torch.Generator):

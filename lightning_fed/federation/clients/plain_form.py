@@ -23,6 +23,7 @@ from lightning_fed.federation.clients.values import (
     MAPPINGS,
     atoms_of,
     copied,
+    detached,
     entries_of,
     has_entries,
     is_constant,
@@ -33,7 +34,7 @@ from lightning_fed.federation.clients.values import (
 from lightning_fed.module_state.generators import GENERATORS, generator_at, is_generator, position_of
 from lightning_fed.module_state.objects import MAX_DEPTH, class_named, name_of, with_attributes
 from lightning_fed.module_state.snapshot import LARGE_BYTES
-from lightning_fed.module_state.tensor_subclasses import detach, plain_view
+from lightning_fed.module_state.tensor_subclasses import detach, is_variable, plain_view, variable
 
 KIND = "kind of value"  # the key that marks an encoded value
 FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set, deque, Counter)}  # of a defaultdict
@@ -62,6 +63,8 @@ def to_plain(value: Any, paths: Mapping[int, str], depth: int = 0) -> Any:
         return value
     if id(value) in paths:
         return {KIND: "reference", "of": paths[id(value)]}
+    if is_variable(value):
+        return {KIND: "variable", "of": to_plain([detach(value), detached(value.grad)], paths, depth + 1)}
     if isinstance(value, Tensor):
         value = detach(value) if value.requires_grad else value
         if isinstance(value, nn.Parameter) or (data := plain_view(value)) is value:
@@ -110,6 +113,8 @@ def from_plain(plain: Any, device: torch.device = HOST, *, referenced: Callable[
     kind, inner = plain[KIND], decode(plain["of"])
     if kind == "reference":
         return referenced(inner)
+    if kind == "variable":
+        return variable(*inner)
     if kind == "generator":
         return generator_at(GENERATORS[plain["number"]], inner, device)
     if kind in ("deque", "set"):

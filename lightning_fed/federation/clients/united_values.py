@@ -27,6 +27,7 @@ from lightning_fed.federation.clients.values import (
     rebuilt,
 )
 from lightning_fed.module_state.objects import MAX_DEPTH
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 
 def is_number(value: Any) -> bool:
@@ -52,7 +53,7 @@ def mean_like(value: Any, numbers: Sequence[float]) -> Any:
     mean = numbers[0] if all(number == numbers[0] for number in numbers) else sum(numbers) / len(numbers)
     if isinstance(value, np.floating):
         return type(value)(mean)
-    return torch.full_like(value, mean) if isinstance(value, Tensor) else mean
+    return torch.full_like(value, mean, requires_grad=is_variable(value)) if isinstance(value, Tensor) else mean
 
 
 def counters_in(path: str, now: dict[Any, Any], earlier: dict[Any, Any]) -> list[str]:

@@ -30,7 +30,7 @@ from lightning_fed.module_state.objects import (
     with_attributes,
 )
 from lightning_fed.module_state.references import is_unchanged
-from lightning_fed.module_state.tensor_subclasses import clone, detach, plain_view
+from lightning_fed.module_state.tensor_subclasses import clone, detach, is_variable, plain_view, variable
 
 HOST = torch.device("cpu")
 ABSENT = object()  # there is no such attribute
@@ -136,7 +136,7 @@ def is_buffer(attributes: Iterable[Any]) -> bool:
 
 
 def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int] = ()) -> Any:
-    """A deep copy without autograd graphs.
+    """A deep copy without autograd graphs and gradients. A tensor that accumulates a gradient still does.
 
     Args:
         value: what to copy.
@@ -147,7 +147,8 @@ def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int
     if id(value) in memo or id(value) in common or type(value) in CONSTANTS:
         return memo.get(id(value), value)
     if isinstance(value, Tensor):
-        memo[id(value)] = clone(detach(value))
+        values = clone(detach(value))
+        memo[id(value)] = variable(values) if is_variable(value) else values
     elif is_leaf(value):
         memo[id(value)] = value.copy() if isinstance(value, np.ndarray) else copy.deepcopy(value)
     elif has_entries(value):
@@ -162,7 +163,7 @@ def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int
 
 def detached(value: Any) -> Any:
     """Without the graph of the step that has made it, which would live as long as the client."""
-    if has_graph(value):
+    if has_graph(value) and not is_variable(value):
         return detach(value)
     if is_container(value) and len(value) <= SHORT and any(map(has_graph, inner_of(value))):
         return rebuilt(value, {key: detached(inner) for key, inner in children_of(value).items()})
