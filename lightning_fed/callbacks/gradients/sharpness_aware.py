@@ -324,15 +324,15 @@ class SharpnessAware(GradientCallback, EngineCallback):
         with perturbed(movable, self._rho_now, self.p, self.adaptive, self.eta):  # w + e
             for w, _ in found:
                 w.grad = None
-            loss = self._second_pass(trainer, pl_module, window)  # g_S
+            loss = self._second_pass(pl_module, optimizer, window)  # g_S
         before = torch.stack([micro_batch.loss for micro_batch in window]).sum()
         self._settle(trainer, optimizer, [(w, g) for (w, _), g in zip(found, plain)], loss - before)
 
     @torch.enable_grad()
-    def _second_pass(self, trainer: Trainer, module: LightningModule, window: list[MicroBatch]) -> Tensor:
+    def _second_pass(self, module: LightningModule, optimizer: Optimizer, window: list[MicroBatch]) -> Tensor:
         """Backpropagate the window at the present weights; the mean loss, NaN if a minibatch returns none."""
         assert self._first_training_step is not None and self._replay is not None
-        losses = []
+        trainer, losses = module.trainer, []
         for micro_batch in window:
             is_last, recording = micro_batch is window[-1], micro_batch.recording
             with self._replay.rewound(recording), nullcontext() if is_last else self._unsynced(trainer.strategy):
@@ -346,6 +346,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
                     )
                 if loss is None:
                     return torch.full_like(micro_batch.loss, torch.nan)
+                for w, _ in gradients(optimizer) if micro_batch is window[0] else ():
+                    w.grad = None  # Lightning drops what the step itself has backpropagated
                 backward_with_hooks(module, loss)
             losses.append(loss.detach())
         return torch.stack(losses).sum()

@@ -188,9 +188,11 @@ class Backward:
         return not (is_resumed or self.part.steps_optimizer)
 
     @torch.enable_grad()
-    def evaluate(self, step: Callable[[], Any]) -> None:
+    def evaluate(self, step: Callable[[], Any], begins_window: bool = True) -> None:
         """Add the gradients of a ``training_step`` of automatic optimization."""
         loss, _ = loss_and_extra(step(), self._module.trainer.accumulate_grad_batches)
+        if begins_window:  # Lightning drops what the step itself has backpropagated
+            self._bank.training.clear_gradients()
         if loss is None:
             if not self.has_replicas:
                 return
@@ -209,12 +211,12 @@ class Backward:
         bank.own.hooks.begin_pass(bank.bound, is_repeated=True)
         if self.manual is not None:
             self.manual.repeat(type(self.rule).__name__)
-        for step, recording, seed, weight in window if self.manual is None else ():
+        for number, (step, recording, seed, weight) in enumerate(window if self.manual is None else ()):
             assert self._replay is not None
             with self._replay.rewound(recording), Patch(self, "is_second", True), Patch(self, "weight", weight):
                 if recording.random is None:
                     seed_generators(seed, self._federation.ranks.device)
-                self.evaluate(step)
+                self.evaluate(step, begins_window=not number)
         bank.own.hooks.begin_pass(bank.bound)
 
     def _finish(self) -> None:
