@@ -17,26 +17,37 @@ STEP = "_aligned_step"  # of a LocalStep
 WATCHED_STEPS = 4  # calls of the user's step
 
 
-def notice_gradient_reads(
-    owner: Any, notice: Callable[[Tensor | None], None], patches: Patches, method: str = STEP
-) -> None:
-    """Pass on each gradient that the user's step or hook reads from a parameter, except in torch's own bookkeeping."""
+def notice_gradient_reads(owner: Any, notice: Callable[[bool], None], patches: Patches, method: str = STEP) -> None:
+    """Report each gradient that the user's step or hook reads from a parameter, except in torch's own bookkeeping.
+
+    ``notice`` is told whether the previous step's gradient would be in it: not if this step may have cleared it.
+    """
+    cleared: set[int] = set()
 
     def read(parameter: nn.Parameter) -> Any:
-        gradient, reader = GRAD.__get__(parameter), sys._getframe(1).f_globals.get("__name__", "")
+        gradient, frame = GRAD.__get__(parameter), sys._getframe(1)
+        reader = frame.f_globals.get("__name__", "")
         if reader == "torch.nn.utils.clip_grad" or not reader.startswith(("torch.", "lightning_fed.")):
-            notice(gradient)
+            notice(gradient is None or (method == STEP and id(parameter) not in cleared))
+            cleared.update([id(parameter)] * (gradient is None))
+        elif frame.f_code.co_name == "zero_grad":
+            cleared.add(id(parameter))
         return gradient
 
+    def write(parameter: nn.Parameter, gradient: Tensor | None) -> None:
+        cleared.add(id(parameter))
+        GRAD.__set__(parameter, gradient)
+
     def watched(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        with Patch(nn.Parameter, "grad", property(read, GRAD.__set__, GRAD.__delete__)):
+        cleared.clear()
+        with Patch(nn.Parameter, "grad", property(read, write, GRAD.__delete__)):
             return step(*args, **kwargs)
 
     patches.wrap(owner, method, watched)
 
 
 def watch_gradient_reads(owner: Any, patches: Patches, method: str = STEP) -> None:
-    """Warn if one of the first steps of a ``LocalStep``, or calls of a hook, looks for gradients in vain."""
+    """Warn if one of the first steps of a ``LocalStep``, or calls of a hook, misses the previous gradients."""
     own, missing, calls = patches.enter_context(Patches()), list[bool](), 0
 
     def judged(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -45,12 +56,12 @@ def watch_gradient_reads(owner: Any, patches: Patches, method: str = STEP) -> No
         if calls < WATCHED_STEPS and missing and all(missing):
             rank_zero_warn(
                 f"{'training_step' if method == STEP else method} reads parameters' gradients. In plain Lightning "
-                "these are the previous step's, but clients that take turns find none. Read them in "
-                "on_before_optimizer_step instead."
+                "these include the previous step's, but clients that take turns start without. Read them in "
+                "on_before_optimizer_step instead, or call zero_grad() before the step's own backward pass."
             )
         if (calls := WATCHED_STEPS if missing else calls + 1) >= WATCHED_STEPS:
             own.close()
         return output
 
-    notice_gradient_reads(owner, lambda gradient: missing.append(gradient is None), own, method)
+    notice_gradient_reads(owner, missing.append, own, method)
     own.wrap(owner, method, judged)

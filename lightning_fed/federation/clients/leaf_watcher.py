@@ -127,7 +127,7 @@ class LeafWatcher:
         return is_doubted or not self._is_clean(watch, thorough)
 
     def changed(self, thorough: bool) -> list[Watch]:
-        """Those that differ from their baselines or have a gradient. A ``thorough`` check also finds unrecorded writes."""
+        """Those that differ from their baselines or have a gradient; if ``thorough``, also by unrecorded writes."""
         found = []
         for watch in self.watches.values():
             has_gradient = is_variable(watch.value) and watch.value.grad is not None

@@ -115,7 +115,7 @@ class OwnValues(SavedValues):
             self._results.end_turn(place.name, place.stored, initial)
         if is_contents and type(value) is dict:
             self._counters.update(counters_in(place.name, place.store, earlier or {}))
-        return value if is_contents else detached(value)
+        return value if is_contents else detached(value, place.name)
 
     def _find(self, client: int, had_turn: bool) -> None:
         has_wrapper = False  # wrappers come first

@@ -23,7 +23,6 @@ from lightning_fed.federation.clients.values import (
     MAPPINGS,
     atoms_of,
     copied,
-    detached,
     entries_of,
     has_entries,
     is_constant,
@@ -64,7 +63,7 @@ def to_plain(value: Any, paths: Mapping[int, str], depth: int = 0) -> Any:
     if id(value) in paths:
         return {KIND: "reference", "of": paths[id(value)]}
     if is_variable(value):
-        return {KIND: "variable", "of": to_plain([detach(value), detached(value.grad)], paths, depth + 1)}
+        return {KIND: "variable", "of": to_plain([detach(value), copied(value.grad)], paths, depth + 1)}
     if isinstance(value, Tensor):
         value = detach(value) if value.requires_grad else value
         if isinstance(value, nn.Parameter) or (data := plain_view(value)) is value:

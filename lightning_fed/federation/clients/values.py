@@ -161,12 +161,14 @@ def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int
     return memo.get(id(value), value)
 
 
-def detached(value: Any) -> Any:
+def detached(value: Any, name: str) -> Any:
     """Without the graph of the step that has made it, which would live as long as the client."""
     if has_graph(value) and not is_variable(value):
-        return detach(value)
+        from lightning_fed.module_state.cut_graphs import without_graph
+
+        return without_graph(value, name)
     if is_container(value) and len(value) <= SHORT and any(map(has_graph, inner_of(value))):
-        return rebuilt(value, {key: detached(inner) for key, inner in children_of(value).items()})
+        return rebuilt(value, {key: detached(inner, name) for key, inner in children_of(value).items()})
     return value
 
 

@@ -1,0 +1,62 @@
+"""Notices a backward pass that needs the autograd graph of an earlier step, which a client does not keep."""
+
+from __future__ import annotations
+
+import warnings
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_fed.module_state.objects import walk
+from lightning_fed.module_state.tensor_subclasses import detach
+
+
+def without_graph(tensor: Tensor, name: str) -> Tensor:
+    """Detach a step's result. If its graph could still be backpropagated, trying that gets a warning."""
+    if type(tensor) is not Tensor or not is_intact(tensor):
+        return detach(tensor)
+    with torch.enable_grad():
+        marked: Tensor = Cut.apply(tensor.detach(), torch.zeros((), requires_grad=True), name)  # type: ignore[no-untyped-call]
+    return marked
+
+
+class Cut(torch.autograd.Function):
+    """Takes the place of a tensor's graph."""
+
+    @staticmethod
+    def forward(context: Any, values: Tensor, anchor: Tensor, name: str) -> Tensor:
+        context.mark_dirty(values)  # so that the result is no view, and can be changed in place
+        context.attribute = name
+        return values
+
+    @staticmethod
+    def backward(context: Any, *gradients: Any) -> tuple[None, None, None]:
+        warnings.warn(
+            f"A backward pass has reached {context.attribute!r}, which an earlier step computed. Clients do not keep "
+            "autograd graphs between steps, so that step adds nothing to the gradient. Backpropagate within one "
+            "training_step, as by splitting a long minibatch there, or use accumulate_grad_batches.",
+            stacklevel=1,
+        )
+        return None, None, None
+
+
+def is_intact(tensor: Tensor) -> bool:
+    """Whether no backward pass has freed a part of its graph, and nothing has overwritten what that needs."""
+    try:
+        for _, node in walk([(0, tensor.grad_fn)], lambda _, node: [(0, x) for x, _ in node.next_functions if x]):
+            for raw, name in saved_by(type(node)):
+                saved = getattr(node, raw)
+                if not any(each.unpack_hook for each in (saved if isinstance(saved, tuple) else [saved])):
+                    getattr(node, name)  # a hook could recompute a checkpointed segment
+    except (RuntimeError, AttributeError):  # the latter without a graph
+        return False
+    return True
+
+
+@cache
+def saved_by(kind: type) -> list[tuple[str, str]]:
+    """For each tensor that a node saves, the attributes that give it packed and unpacked."""
+    names = {raw: raw.removeprefix("_raw") for raw in dir(kind) if raw.startswith("_raw_saved_")}
+    return [(raw, name if hasattr(kind, name) else "saved_tensors") for raw, name in names.items()]
