@@ -144,9 +144,9 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
             yield name, cell.cell_contents
 
 
-def is_ours(kind: type) -> bool:
-    """Whether it is a class of this package, whose objects may lead to the engine."""
-    return str(kind.__module__).startswith("lightning_fed.")
+def is_ours(kind: Callable[..., Any]) -> bool:
+    """Whether it is a class or function of this package, which may lead to the engine."""
+    return str(getattr(kind, "__module__", None)).startswith("lightning_fed.")
 
 
 @lru_cache(maxsize=1024)

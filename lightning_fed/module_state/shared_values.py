@@ -16,18 +16,21 @@ from operator import length_hint
 from queue import Queue
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.distributions import Distribution, Transform
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
-from lightning_fed.module_state.objects import LIBRARIES, closure_of, walk
+from lightning_fed.module_state.objects import LIBRARIES, closure_of, is_ours, walk
+from lightning_fed.module_state.tensor_subclasses import is_variable
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
@@ -66,7 +69,7 @@ def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
         return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
     held = [(path, value) for (kind, path), value in found if kind == MODULE_ATTRIBUTE and id(value) not in own]
-    return checksums_of(each for each in (*found, *attached_values(module, trainer, held)) if is_outside(*each))
+    return checksums_of(each for each in (*found, *attached_values(module, trainer, held, own)) if is_outside(*each))
 
 
 def hook_values(module: nn.Module, trainer: Any, known: Container[int]) -> Found:
@@ -78,7 +81,7 @@ def hook_values(module: nn.Module, trainer: Any, known: Container[int]) -> Found
     return itertools.islice(found, MAX_VALUES // 10)
 
 
-def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]]) -> Found:
+def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]], own: Container[int]) -> Found:
     """The public attributes of tensors, the data module, the Trainer, hook objects and libraries' objects."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
     owners |= dict(module.named_buffers())
@@ -88,15 +91,18 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     hooks = (hook for layer in module.modules() for kind in TORCH_HOOKS for hook in getattr(layer, kind).values())
     of_hooks = {id(getattr(hook, "__self__", hook)) for hook in hooks}
     optimizers = [*map(id, getattr(trainer, "optimizers", ()))]  # whose schedulers are per client
+    trained = {id(each) for optimizer in getattr(trainer, "optimizers", ()) for each in tensors_of(optimizer)}
     for path, value in held:
         if id(value) in of_hooks and is_users(type(value).__module__) and not isinstance(value, (nn.Module, Callback)):
             owners[f"{path}.{type(value).__name__}"] = value
         elif isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers:
             owners[path] = value
-        elif isinstance(value, partial):
-            yield from (((ATTACHED, f"{path}.keywords[{key!r}]"), each) for key, each in value.keywords.items())
-        elif isinstance(value, bytearray):
-            yield (ATTACHED, path), zlib.crc32(value[:MAX_NUMBERS])
+        elif isinstance(value, Optimizer) and trained.isdisjoint(map(id, weights := tensors_of(value))):
+            # It goes on training the first client's, unless they are parameters, whose `data` are swapped.
+            yield (ATTACHED, f"{path}.param_groups"), next(filter(is_variable, weights), None)
+            yield from itertools.islice(walk([((ATTACHED, f"{path}.state"), value.state)], references), MAX_ENTRIES)
+        elif inner := [*hidden_in(path, value)]:
+            yield from itertools.islice(walk(inner, partial(entries_outside, own)), MAX_ENTRIES)
         elif str(type(value).__module__).partition(".")[0] in PRINTED:
             yield (ATTACHED, path), hash(str(value))
     settings = inspect.signature(Trainer).parameters
@@ -105,6 +111,27 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             is_activation = id(owner) in of_hooks and isinstance(value, Tensor) and value.grad_fn is not None
             if not (key.startswith("_") or key in settings or is_activation):
                 yield (ATTACHED, f"{path}.{key}"), value
+
+
+def tensors_of(optimizer: Optimizer) -> list[Tensor]:
+    return [each for group in optimizer.param_groups for each in group["params"]]
+
+
+def hidden_in(path: str, value: Any) -> Found:
+    """The contents of a container that the search for per-client state does not enter."""
+    if isinstance(value, partial) and not is_ours(value.func):
+        yield from (((ATTACHED, f"{path}.{key}"), getattr(value, key)) for key in ("args", "keywords"))
+    elif isinstance(value, bytearray):
+        yield (ATTACHED, path), zlib.crc32(value[:MAX_NUMBERS])
+    elif isinstance(value, WeakKeyDictionary):
+        yield (ATTACHED, path), [*itertools.islice(value.values(), MAX_ENTRIES)]
+    elif isinstance(value, np.ndarray) and value.dtype == object:  # of which clients own only the references
+        yield (ATTACHED, path), [each for each in value.flat[:MAX_ENTRIES] if isinstance(each, (list, dict))]
+
+
+def entries_outside(own: Container[int], name: Name, value: Any) -> Found:
+    if isinstance(value, (dict, list, tuple, deque)) and id(value) not in own:
+        yield from references(name, value)
 
 
 def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:

@@ -7,7 +7,9 @@ import random
 import warnings
 from fractions import Fraction
 from functools import partial
+from weakref import WeakKeyDictionary
 
+import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
@@ -104,9 +106,30 @@ def move_mean(net, x):
     net.value.loc = net.value.loc + x.mean()
 
 
+def add_mean(numbers, x):
+    numbers[0] += float(x.mean())
+
+
+def array_of_lists():
+    lists = np.empty(1, object)
+    lists[0] = [0.0]
+    return lists
+
+
+def step_optimizer(net, x):
+    (tensor,) = net.value.param_groups[0]["params"]
+    tensor.grad = x.mean().expand(1).clone()
+    net.value.step()
+
+
 @pytest.mark.parametrize(
     ("make", "change", "name"),
     [
+        (lambda: partial(add_mean, [0.0]), lambda net, x: net.value(x), "value.args[0][0]"),
+        (array_of_lists, lambda net, x: add_mean(net.value[0], x), "value[0][0]"),
+        (lambda: WeakKeyDictionary({Holds: [0.0]}), lambda net, x: add_mean(net.value[Holds], x), "value[0][0]"),
+        (lambda: torch.optim.SGD([torch.zeros(1, requires_grad=True)]), step_optimizer, "value.param_groups"),
+        (lambda: torch.optim.Adam([torch.nn.Parameter(torch.zeros(1))]), step_optimizer, "value.state[...]['step']"),
         (bytearray, lambda net, x: net.value.append(1), "value"),
         (lambda: partial(max, default=0), lambda net, x: net.value.keywords.update(default=x), "keywords['default']"),
         (lambda: array.array("d"), lambda net, x: net.value.append(x.mean()), "value"),
