@@ -26,7 +26,7 @@ from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
 from lightning_fed.module_state.tensor_subclasses import local_part, whole_of
 from lightning_fed.second_pass import isolated
 
-LARGE = 1024  # exact in every float type
+LARGE, SPACING, DISTINCT = 1024, 8, 127  # of the filled values, which are exact in every float type
 
 
 def writes_weights(callback: Callback, name: str, module: LightningModule, may_write: bool, of_trained: bool) -> bool:
@@ -63,10 +63,12 @@ def changes_filled(
     value: int,
     may_count: bool = False,
 ) -> bool:
-    """Whether a hook changes parameters that are filled with a value, but not the base, which is not restored.
+    """Whether a hook changes parameters that are filled with values from one on, but not the unrestored base.
 
     Unless it ``may_count``, it must also leave its callback's attributes alone, which clients would share.
     """
+    in_order = [each for each in module.parameters() if each in filled]  # since sharded parameters are gathered
+    values = {each: value + SPACING * (number % DISTINCT) for number, each in enumerate(in_order)}
     summaries = {each: summary_of(each.detach()) for each in map(local_part, base)}
     snapshot, trainer = state_of(callback, name, {*map(id, base)}), module.trainer
     for parameter in {*module.parameters(), *snapshot.parameters} - base:  # the callback may keep a model of its own
@@ -76,8 +78,8 @@ def changes_filled(
         patches.override(trainer, global_step=0)  # so that a resumed fit decides alike
         patches.set(trainer, "_loggers", [DummyLogger() for _ in trainer.loggers])
         patches.set(callback, "log", module.log)
-        for parameter in filled:
-            untracked(local_part(parameter)).fill_(value)
+        for parameter, own in values.items():
+            untracked(local_part(parameter)).fill_(own)
         outputs = [{"loss": torch.zeros((), device=module.device)}] * (name == END)
         attributes = Snapshot({id(module)}, copies=False)
         attributes.add_attributes(callback)
@@ -87,8 +89,7 @@ def changes_filled(
             getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
         keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
         keeps_rest = keeps_base and (may_count or attributes.is_current())
-        # In the module's order, since sharded parameters are gathered.
-        changed = [bool((whole_of(each.detach()) != value).any()) for each in module.parameters() if each in filled]
+        changed = [bool((whole_of(each.detach()) != own).any()) for each, own in values.items()]
         return keeps_rest and any(changed)
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning.patches import ACTIVE
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
-from lightning_fed.federation.clients.places import Place
+from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.shared_memory import warn_of_parted_views
 from lightning_fed.federation.clients.values import atoms_of, copied, equal, inner_of, is_constant, is_leaf
 
@@ -53,6 +53,7 @@ class ChangeDetector:
         self._weights = [each for each in weights if id(each[2]) in row_ids]
         self.leaves = LeafWatcher(module, self.in_rows, width)
         self.common: dict[int, str] = {}
+        self._with_new_weights: set[str] = set()
         self.scan()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -139,6 +140,8 @@ class ChangeDetector:
                 "do not hold that. Choose it in every step by a flag, which is per client and saved.",
                 stacklevel=1,
             )
+        for place, old in changes if had_turn else ():
+            self._count_new_weights(place, old)
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
         found[:0] = [place for place, _ in changes if wraps_layer(place)]  # else clients wrap each other's wrappers
@@ -154,6 +157,21 @@ class ChangeDetector:
             if (had_turn or place.is_registered) and place.name not in self._known:
                 yield place, old, copied(old, baselines, self.common)
         self.refresh(thorough)
+
+    def _count_new_weights(self, place: Place, old: Any) -> None:
+        """Layers outside the submodules stay shared. The first ones set the module up; later ones are snapshots."""
+        known = {*map(id, inner_of(old))}
+        new = [each for each in inner_of(place.get()) if id(each) not in known] if place.key is None else place.stored
+        if place.is_frozen or not any(map(has_weights, atoms_of(new, self.common))):
+            return
+        if place.name in self._with_new_weights:
+            warnings.warn(
+                f"Training steps put new layers or parameters into {place.name.removesuffix(CONTENTS)!r}, which the "
+                "clients of a process share and checkpoints do not hold. Keep cloned tensors instead, or copy the "
+                "weights into a frozen submodule.",
+                stacklevel=1,
+            )
+        self._with_new_weights.add(place.name)
 
     def _has_replaced_layers(self) -> bool:
         """Not counting those without tensors that steps create, such as a loss on its first use."""
@@ -181,6 +199,10 @@ def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Modu
             yield parent, name, child
         else:
             yield from frozen_children(child)
+
+
+def has_weights(value: Any) -> bool:
+    return isinstance(value, nn.Parameter) or (isinstance(value, nn.Module) and any(True for _ in value.parameters()))
 
 
 def wraps_layer(place: Place) -> bool:

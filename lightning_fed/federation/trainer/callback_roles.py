@@ -7,6 +7,7 @@ from functools import cached_property, partial
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.swa_utils import AveragedModel
 from torchmetrics import Metric
 
 from lightning_fed._lightning import (
@@ -91,7 +92,10 @@ class BatchHook:
     def _writes_weights(self, of_trained: bool) -> bool:
         from lightning_fed.federation.callbacks.weight_writers import writes_weights
 
-        return writes_weights(self.callback, self.name, self._module, self.may_write and self.reads_weights, of_trained)
+        layers = self._module.named_modules()
+        averages = {path.rpartition(".")[2] for path, layer in layers if isinstance(layer, AveragedModel)}
+        may_write = self.may_write or bool(self.names & averages)  # whose update is torch's code
+        return writes_weights(self.callback, self.name, self._module, may_write and self.reads_weights, of_trained)
 
     def runs_per_client(
         self, keeps_weights: Callable[[Callback], bool], hides_clients: bool, one_model: bool = False
