@@ -96,3 +96,15 @@ class FreezesByAssignment(Quantizer):
 @pytest.mark.parametrize("clients", [1, 2])
 def test_a_frozen_replacement_stays_frozen(clients):
     assert fit(FreezesByAssignment(), clients).code.item() == DATA[:clients, 0].mean() + 1
+
+
+def test_an_epoch_hook_may_assign_an_optimized_parameter():
+    class AssignsInHook(Quantizer):
+        def on_train_epoch_end(self):
+            self.code = nn.Parameter(self.code + 1)
+
+    class WritesInHook(Quantizer):
+        def on_train_epoch_end(self):
+            self.code.data += 1
+
+    assert_close(fit(AssignsInHook(), epochs=3).state_dict(), fit(WritesInHook(), epochs=3).state_dict())

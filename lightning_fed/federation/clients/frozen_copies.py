@@ -65,9 +65,10 @@ def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set
 
 
 def adopt_parameter(owner: nn.Module, name: str, original: nn.Parameter, module: Any, for_good: bool) -> None:
-    """The same for a single parameter that no optimizer holds, such as statistics in a ``ParameterDict``."""
-    if original not in held_by(module.trainer.optimizers) and _copy_back(owner, name, original, module) and for_good:
-        owner._parameters[name] = original
+    """The same for a single parameter, such as statistics in a ``ParameterDict``, unless that freezes a trained one."""
+    freezes = original in held_by(module.trainer.optimizers) and not owner.get_parameter(name).requires_grad
+    if not freezes and _copy_back(owner, name, original, module) and for_good:
+        _put_back(owner, name, original, module)
 
 
 def adopt_assigned(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> None:
@@ -77,17 +78,21 @@ def adopt_assigned(owner: nn.Module, name: str, original: nn.Parameter, module: 
     if _copy_back(owner, name, original, module):
         if not owner.get_parameter(name).requires_grad:
             original.requires_grad_(False)
-        owner._parameters[name] = original
-        if original.requires_grad and original in held_by(module.trainer.optimizers):
-            rank_zero_warn(
-                f"A training step has assigned a new parameter to {type(owner).__name__}.{name}. The original takes "
-                "its values and, unlike in plain Lightning, stays in the optimizer: its gradient counts for clipping, "
-                "and steps that do not assign it train it. If that is not intended, leave it out of the optimizer."
-            )
+        _put_back(owner, name, original, module)
     else:
         rank_zero_warn(
             f"A training step has replaced the parameter {type(owner).__name__}.{name}, so the clients of a rank share "
             "the new one, and it is not averaged. Keep its shape, and assign to its `.data`."
+        )
+
+
+def _put_back(owner: nn.Module, name: str, original: nn.Parameter, module: Any) -> None:
+    owner._parameters[name] = original
+    if original.requires_grad and original in held_by(module.trainer.optimizers):
+        rank_zero_warn(
+            f"A step or hook has assigned a new parameter to {type(owner).__name__}.{name}. The original takes its "
+            "values and, unlike in plain Lightning, stays in the optimizer: its gradient counts for clipping, and "
+            "steps that do not assign it train it. If that is not intended, leave it out of the optimizer."
         )
 
 
