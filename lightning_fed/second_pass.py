@@ -221,7 +221,7 @@ def ascends(group: dict[str, Any]) -> bool:
 def warn_if_maximized(module: LightningModule) -> None:
     """For code that compares or extends the step's result, or seeks its worst case."""
     optimizers = module.trainer.optimizers if getattr(module, "_trainer", None) else []
-    if optimizers and all(ascends(group) for optimizer in optimizers for group in optimizer.param_groups):
+    if {ascends(group) for optimizer in optimizers for group in optimizer.param_groups} == {True}:
         rank_zero_warn(
             "The optimizer maximizes what training_step returns, but SAM, a monitor or the strategy treats it as a "
             "loss, and so has the wrong sign. Return its negative, and remove maximize=True."

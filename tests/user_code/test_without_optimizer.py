@@ -24,7 +24,7 @@ class Collector(FastClassifier):
 
 @pytest.mark.filterwarnings("ignore:`LightningModule.configure_optimizers` returned `None`")
 @pytest.mark.parametrize(("kind", "is_frozen"), [(FedAvgStrategy, 0), (GossipStrategy, 1), (DFedSAMStrategy, 0)])
-def test_a_module_without_an_optimizer_sees_all_samples_and_resumes(kind, is_frozen, tmp_path):
+def test_a_module_without_an_optimizer_sees_all_samples_and_resumes(kind, is_frozen, tmp_path, recwarn):
     module, data = Collector().requires_grad_(not is_frozen), clients(3)
     expected = module(data.dataset.tensors[0]).detach().sort(dim=0).values
     for epochs, path in ((1, None), (2, tmp_path / "it.ckpt")):
@@ -33,6 +33,7 @@ def test_a_module_without_an_optimizer_sees_all_samples_and_resumes(kind, is_fro
         trainer.fit(module, *loaders(data), ckpt_path=path)
         trainer.save_checkpoint(tmp_path / "it.ckpt")
         torch.testing.assert_close(torch.cat(module.features).sort(dim=0).values, expected)
+    assert not any("maximize" in str(each.message) for each in recwarn)
 
 
 @pytest.mark.filterwarnings("ignore:`LightningModule.configure_optimizers` returned `None`")
