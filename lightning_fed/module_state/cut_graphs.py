@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Hashable
 from functools import cache
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.module_state.objects import walk
+from lightning_fed.module_state.snapshot import untracked
 from lightning_fed.module_state.tensor_subclasses import detach
 
 
@@ -17,8 +19,9 @@ def without_graph(tensor: Tensor, name: str) -> Tensor:
     """Detach a step's result. If its graph could still be backpropagated, trying that gets a warning."""
     if type(tensor) is not Tensor or not is_intact(tensor):
         return detach(tensor)
-    with torch.enable_grad():
-        marked: Tensor = Cut.apply(tensor.detach(), torch.zeros((), requires_grad=True), name)  # type: ignore[no-untyped-call]
+    with torch.inference_mode(False), torch.enable_grad():
+        anchor = torch.zeros((), requires_grad=True)
+        marked: Tensor = Cut.apply(untracked(tensor), anchor, name)
     return marked
 
 
@@ -46,7 +49,7 @@ def is_intact(tensor: Tensor) -> bool:
     """Whether no backward pass has freed a part of its graph, and nothing has overwritten what that needs."""
     try:
         for _, node in walk([(0, tensor.grad_fn)], lambda _, node: [(0, x) for x, _ in node.next_functions if x]):
-            for raw, name in saved_by(type(node)):
+            for raw, name in saved_by(node.__class__):
                 saved = getattr(node, raw)
                 if not any(each.unpack_hook for each in (saved if isinstance(saved, tuple) else [saved])):
                     getattr(node, name)  # a hook could recompute a checkpointed segment
@@ -56,7 +59,7 @@ def is_intact(tensor: Tensor) -> bool:
 
 
 @cache
-def saved_by(kind: type) -> list[tuple[str, str]]:
+def saved_by(kind: Hashable) -> list[tuple[str, str]]:
     """For each tensor that a node saves, the attributes that give it packed and unpacked."""
     names = {raw: raw.removeprefix("_raw") for raw in dir(kind) if raw.startswith("_raw_saved_")}
     return [(raw, name if hasattr(kind, name) else "saved_tensors") for raw, name in names.items()]

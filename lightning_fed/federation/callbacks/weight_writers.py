@@ -63,7 +63,7 @@ def changes_filled(
     value: int,
     may_count: bool = False,
 ) -> bool:
-    """Whether a hook changes parameters that are filled with values from one on, but not the unrestored base.
+    """Whether a hook changes parameters that are filled with distinct values, but not the base, which is not restored.
 
     Unless it ``may_count``, it must also leave its callback's attributes alone, which clients would share.
     """
