@@ -164,6 +164,17 @@ def test_a_sum_in_a_layer_that_begins_as_a_class_attribute(recwarn):
     assert any("An epoch hook uses 'samples'" in str(each.message) for each in recwarn)
 
 
+@pytest.mark.parametrize("state", ["reset", "keep"])
+def test_a_callback_that_reads_a_sum_gets_a_warning(state):
+    class Reads(Callback):
+        def on_train_epoch_end(self, trainer, module):
+            self.total = module.total
+
+    trainer = silent_trainer(FedAvgStrategy(optimizer_state=state), max_epochs=1, callbacks=[Reads()])
+    with pytest.warns(UserWarning, match="An epoch hook uses 'total'"):
+        trainer.fit(Sums("float"), ClientLoaders([DATA[:4], DATA[4:]], batch_size=2))
+
+
 class ReturnsMean(Sums):
     def training_step(self, x):
         return {"loss": 0 * self.net(x).mean() + x.mean(), "x": x}

@@ -53,8 +53,11 @@ class ClientAttributes:
             return self._run_hook(name, hook, callback, *args, **kwargs)
 
         with Patches() as patches:
-            for kind in {*map(type, vars(self._module.trainer)["callbacks"])}:
-                if isinstance(hook := getattr_static(kind, name, None), FunctionType) and is_users(hook.__module__):
+            for callback in vars(self._module.trainer)["callbacks"]:
+                hook = getattr_static(kind := type(callback), name, None)
+                if is_patched(callback, name) and is_users(kind.__module__):  # which bypasses the class
+                    patches.wrap(callback, name, partial(self._run_hook, name))
+                elif isinstance(hook, FunctionType) and is_users(hook.__module__):
                     patches.set(kind, name, partialmethod(watched, hook))
             return run()
 
