@@ -10,7 +10,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
-from lightning_fed._lightning.patches import is_patched, without_patches
+from lightning_fed._lightning.patches import unpatched_state
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
@@ -289,7 +289,6 @@ def without_patched_hooks(trainer: Trainer, dump: Callable[..., Any], /, *args: 
     """Make a checkpoint. A callback's ``state_dict`` may return all of its attributes."""
     states = (checkpoint := dump(*args, **kwargs)).get("callbacks")
     for callback in callbacks_of_user(trainer) if isinstance(states, dict) else ():
-        state = states.get(callback.state_key)
-        if isinstance(state, dict) and any(callable(state[name]) and is_patched(callback, name) for name in state):
-            states[callback.state_key] = without_patches(callback, state)
+        if callback.state_key in states:
+            states[callback.state_key] = unpatched_state(callback, states.get, callback.state_key)
     return checkpoint
