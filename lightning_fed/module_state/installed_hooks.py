@@ -7,14 +7,16 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.captured import Slot, captured_by, capturing
 from lightning_fed.module_state.objects import children_of, is_plain_object, parts_in
+
+if TYPE_CHECKING:
+    from lightning_fed.module_state.captured import Slot
 
 OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
 OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
@@ -82,6 +84,8 @@ class InstalledHooks:
         parts = parts_in(get(), has_parts, DEPTH) if hooks else ()
         paths = {id(part): path for path, part in parts if has_parts(part) and not isinstance(part, tuple)}
         for each in hooks:
+            from lightning_fed.module_state.captured import captured_by
+
             for slot, value in captured_by(each.store[each.handle.id]).items():
                 if id(value) in paths:
                     each.captured[slot], is_captured = (get, paths[id(value)]), True
@@ -91,6 +95,8 @@ class InstalledHooks:
         """The module has another client's values, or the combined ones."""
         for each in self._in_place() if self._installed else ():
             for slot, (get, path) in each.captured.items():
+                from lightning_fed.module_state.captured import captured_by, capturing
+
                 value, hook = get(), each.store[each.handle.id]
                 for key in path:
                     value = children_of(value).get(key) if has_parts(value) else None

@@ -33,7 +33,6 @@ from lightning_fed.federation.steps.single_samples import (
 )
 from lightning_fed.module_state.layer_flags import LayerFlags
 from lightning_fed.second_pass import MissingForward, isolated, without_metrics
-from lightning_fed.sharpness.batch_graph import first_pass_options, repeatable
 
 
 class LocalStep:
@@ -246,6 +245,8 @@ class LocalStep:
         step = self._step_of(self.part, step)
         if self.passes.rule is None:
             return step(self.part.batch, *args, **kwargs)
+        from lightning_fed.sharpness.batch_graph import repeatable
+
         batch = repeatable(self.part.batch)
         return self.passes.record(partial(step, batch, *args, **kwargs), batch)
 
@@ -276,7 +277,11 @@ class LocalStep:
 
     def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
         """Returns the options of the loss's backward pass."""
-        return {} if self.passes.rule is None or self.part is None else first_pass_options(self.module, self.part.batch)
+        if self.passes.rule is None or self.part is None:
+            return {}
+        from lightning_fed.sharpness.batch_graph import first_pass_options
+
+        return first_pass_options(self.module, self.part.batch)
 
     def context_of(self, clients: Sequence[int]) -> dict[str, Tensor]:
         """What the algorithm tells clients' modules, ``[M, ...]`` each."""
