@@ -6,10 +6,10 @@ from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy
-from lightning_fed.callbacks import SharpnessAware
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy, HeteroFLStrategy
+from lightning_fed.callbacks import NeuralCollapseMonitor, SharpnessAware
 from lightning_fed.data import ClientLoaders
 
 DATA = torch.randn(4, 2, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -147,3 +147,37 @@ def test_stored_results_get_no_warning_and_spent_ones_stay_detached(recwarn):
     seen = []
     fit(Stores(), FedAvgStrategy())
     assert {*seen} == {(False, False)} and not count(recwarn, "backward pass has reached")
+
+
+class Attacked(Plain):
+    """Freezes the network while it perturbs the inputs."""
+
+    def __init__(self, freezes):
+        super().__init__()
+        self.freezes, self.net[2] = freezes, nn.Linear(3, 2).double()
+
+    def forward(self, x):
+        return self.net(x)
+
+    def training_step(self, batch):
+        x, y = batch[0].clone().requires_grad_(), batch[1]
+        frozen = [each for each in self.parameters() if self.freezes and each.is_leaf and each.requires_grad]
+        for each in frozen:
+            each.requires_grad = False
+        with torch.enable_grad():
+            (gradient,) = torch.autograd.grad(nn.functional.cross_entropy(self(x), y), x)
+        for each in frozen:
+            each.requires_grad = True
+        return nn.functional.cross_entropy(self(batch[0] + 0.1 * gradient.sign()), y)
+
+
+@pytest.mark.parametrize("by_monitor", [False, True])
+def test_an_extra_pass_that_ends_within_an_attack_leaves_no_layer_frozen(by_monitor):
+    data, modules = DataLoader(TensorDataset(DATA, torch.arange(4) % 2), 2), [Attacked(True), Attacked(False)]
+    for module in modules:
+        if by_monitor:
+            silent_trainer("auto", max_epochs=2, callbacks=[NeuralCollapseMonitor(plots=False)]).fit(module, data)
+        else:
+            silent_trainer(HeteroFLStrategy(), max_epochs=2).fit(module, ClientLoaders([data] * 3))
+        assert all(each.requires_grad for each in module.parameters())
+    torch.testing.assert_close(*(module.state_dict() for module in modules), rtol=0, atol=1e-10)

@@ -16,7 +16,7 @@ from lightning_fed.federation.module.dry_run import call_step, dry_run
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.module_state.generators import host_random_state
-from lightning_fed.second_pass import HeadReached, isolated, restored_modes, training_loss
+from lightning_fed.second_pass import HeadReached, isolated, restored_modes, restored_requires_grad, training_loss
 
 
 def warn_unless_runnable(module: LightningModule, batches: Iterable[Any], split_batch: Callable[[Any], Any]) -> None:
@@ -76,6 +76,11 @@ def output_in(module: LightningModule, layer: nn.Module, run: Callable[[], Any])
             outputs.append(output.float())
         raise HeadReached
 
-    with isolated(module), layer.register_forward_hook(stop, prepend=True), suppress(Exception, HeadReached):
+    with (
+        isolated(module),
+        restored_requires_grad(module),
+        layer.register_forward_hook(stop, prepend=True),
+        suppress(Exception, HeadReached),
+    ):
         run()
     return outputs[0] if outputs else None

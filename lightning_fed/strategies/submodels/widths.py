@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -15,7 +14,7 @@ from typing_extensions import override
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.second_pass import isolated
+from lightning_fed.second_pass import isolated, restored_requires_grad
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
 from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.submodels.narrowing import NotNarrowable
@@ -115,11 +114,11 @@ class WidthStrategy(MaskedStrategy):
     def _find_channels(self, names: frozenset[str]) -> None:
         module = self._connected_module
         narrowed = {parameter for name, parameter in self.bank.named_parameters() if name in names}
-        with isolated(module), ExitStack() as undo:  # reading a weight may iterate its spectral norm
+        with isolated(module), restored_requires_grad(module):  # reading a weight may iterate its spectral norm
             for parameter in module.parameters():
-                undo.callback(parameter.requires_grad_, parameter.requires_grad)
                 parameter.requires_grad_(parameter in narrowed)
-            forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
+            read = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
+            forward = restored_requires_grad(module)(read)  # the step may freeze layers until after the head
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
         self._scaled = {name for each in self._narrowings.values() for name in each.narrowed if self.scaler}
         self._searched, self._norms = names, tracking_norms(module)
