@@ -16,6 +16,7 @@ from lightning_fed.federation.module.dry_run import call_step, dry_run
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.module_state.generators import host_random_state
+from lightning_fed.module_state.unfinished_steps import UnfinishedSteps
 from lightning_fed.second_pass import HeadReached, isolated, restored_modes, restored_requires_grad, training_loss
 
 
@@ -79,6 +80,7 @@ def output_in(module: LightningModule, layer: nn.Module, run: Callable[[], Any])
     with (
         isolated(module),
         restored_requires_grad(module),
+        UnfinishedSteps().cleaned_up(module),
         layer.register_forward_hook(stop, prepend=True),
         suppress(Exception, HeadReached),
     ):

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal
 
 import torch
@@ -24,6 +24,7 @@ from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.module.dry_run import use_idle_optimizers
 from lightning_fed.layer_trace import weight_layers
+from lightning_fed.module_state.unfinished_steps import UnfinishedSteps
 from lightning_fed.recomputation import also_when_recomputed, recomputed_at_once
 from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
@@ -221,6 +222,10 @@ class Head:
             output = step()
         return output, tap, self.labels(batch if before is None else {**before, **batch}, tap)
 
+    @cached_property
+    def _unfinished(self) -> UnfinishedSteps:  # not set in the constructor, since pickles of releases lack it
+        return UnfinishedSteps()
+
     def read(
         self,
         module: LightningModule,
@@ -239,6 +244,7 @@ class Head:
             raise HeadReached
 
         with (
+            self._unfinished.cleaned_up(module),
             also_when_recomputed(partial(evaluated_up_to_head, module)),
             self.tapped(stop) as tap,
             torch.set_grad_enabled(with_gradients),
