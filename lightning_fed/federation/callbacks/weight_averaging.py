@@ -24,10 +24,12 @@ class ConsensusAverage:
         self._fine_tuned = 0  # steps after an aggregation, which do not train the consensus model
         self._update: Callable[[], None] = lambda: self._average.update_parameters(federation.bank.module)
         self._before_cut: dict[str, Any] | None = None  # for a fit that resumes the round which this one has cut short
+        self._exact: dict[str, Any] | None = None  # the average that a resumed fit has loaded
         patches.hide_from_copies(callback)
         patches.wrap(callback, "on_train_batch_end", self._after_batch)
         patches.wrap(callback, "on_validation_epoch_start", self._after_cut)
         patches.wrap(callback, "on_train_epoch_end", self._after_cut)
+        patches.wrap(callback, "on_sanity_check_start", self._keep_precision)
         patches.wrap(callback, "on_train_start", self._resume)
         patches.wrap(callback, "state_dict", self._state_dict)
         patches.wrap(callback, "load_state_dict", self._load_state_dict)
@@ -75,9 +77,16 @@ class ConsensusAverage:
         self._fine_tuned = state.pop("fine_tuned", 0)
         load(state)
 
+    def _keep_precision(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule) -> None:
+        """Validation rounds the average to the module's type, and only a resumed fit has a sanity check here."""
+        if trainer.global_step and self._average is not None and self._average.module.dtype != module.dtype:
+            self._exact = copied(self._average.state_dict())
+        hook(trainer, module)
+
     def _resume(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule) -> None:
-        self._step = trainer.global_step
+        average, self._exact, self._step = self._exact, None, trainer.global_step
         if self._before_cut is not None and self._federation.joint_index:
-            self._average.load_state_dict(self._before_cut["average"])
-            self._deferred, self._before_cut = self._before_cut["deferred"], None
+            average, self._deferred, self._before_cut = self._before_cut["average"], self._before_cut["deferred"], None
+        if average is not None:
+            self._average.load_state_dict(average)
         hook(trainer, module)
