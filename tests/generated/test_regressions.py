@@ -28,8 +28,15 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
+COUNTS_BY_HAND = {"two_optimizers": "together", "teacher": True, "updates_teacher": True}
+ONE_STEP_OF_FINE_TUNING = {"strategy": "fedloge", "limit_train_batches": 3, "new_clients": 1}
 TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
 PROGRAMS = {
+    "a sanity check does not round the loaded average": (
+        "resume",
+        {"strategy": "econtrol", "precision": "bf16-true", "num_sanity_val_steps": -1, "val_check_interval": 0.7}
+        | {"averaging": "ema_every_2", "skewed": True},
+    ),
     "DP-SGD stays vectorized in a phase with frozen parameters": (
         "resume",
         {"strategy": "fedsa-lora", "new_clients": 1, "sample_privacy": True},
@@ -892,6 +899,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"rate_by_loss": True}, "Clients end a step", True),
         (COUNTS_STEPS | {"unequal": 68}, "while this client was idle", True),
         (COUNTS_STEPS, "while this client was idle", False),
+        (COUNTS_BY_HAND | {"skips": True}, "while this client was idle", True),
+        (COUNTS_BY_HAND | {"unequal": 68}, "while this client was idle", False),
         (UNEQUAL | {"decays_in_step": True}, "Clients end a step", False),
         *(
             (BY_HAND | {key: True, "sam": "callback"}, "Clients end a step", False)
@@ -918,6 +927,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
             for key in ("rate_by_step", "reads_logs", "decays_in_step", "decays_in_update", "ramps")
         ),
         ({"strategy": "fedper", "new_clients": 1, "factor": "ramp"}, "Fine-tuning counts", True),
+        (ONE_STEP_OF_FINE_TUNING | {"factor": "ramp"}, "Fine-tuning counts", True),
+        (ONE_STEP_OF_FINE_TUNING | {"scheduler": "epochs"}, "Fine-tuning counts", False),
         ({"strategy": "fedper", "rate_by_step": True}, "Fine-tuning counts", False),
         ({"strategy": "fedavg-ft", "scheduler": "epochs", "log_train": True}, "Fine-tuning counts", False),
         (NEW_CLIENT, "Fine-tuning also continues", True),

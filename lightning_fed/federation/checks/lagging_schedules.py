@@ -16,7 +16,7 @@ class EndHookSchedules:
     """Watches what ``on_train_batch_end`` derives from ``global_step``, which also advances while a client is idle."""
 
     def __init__(self, hooks: ModuleHooks, patches: Patches) -> None:
-        self._module, self._readers = hooks.module, dict[str, int]()
+        self._module, self._local, self._readers = hooks.module, hooks.local, dict[str, int]()
         self._first = hooks.module.trainer.fit_loop.total_batch_idx + 1
         self._last_calls: dict[int, int] = {}  # by client, the Trainer's batch
         self._last_reads: dict[int, int] = {}  # by client, `global_step` if its latest hook has read it
@@ -29,10 +29,11 @@ class EndHookSchedules:
         self._readers[reader] = self._module.trainer.global_step
 
     def _compare_reads(self, part: ClientBatch) -> None:
-        """Within an accumulation window, a hook may detect optimizer steps by a change of ``global_step``."""
+        """Where not every minibatch has an optimizer step, a hook may detect one by a change of ``global_step``."""
+        has_stepped = part.steps_optimizer if self._module.automatic_optimization else self._local.stepped
         before = self._last_reads.pop(part.client, None)  # an occasional read detects no step
         for reader, step in self._readers.items():
-            if before not in (None, step) and not part.steps_optimizer:
+            if before not in (None, step) and not has_stepped:
                 warnings.warn(
                     f"{reader} reads global_step, which has advanced while this client was idle. If the hook takes "
                     "that for an optimizer step, it counts one too many. Count in on_before_optimizer_step instead.",

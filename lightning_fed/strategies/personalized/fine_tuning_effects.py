@@ -26,6 +26,7 @@ class FineTuningEffects:
         self._personal = personal_phase  # is watched instead of fine-tuning
         self._fit, self._federation, self._trainer = fit, fit.federation, trainer
         self._has_warned, self._comparisons = False, 0
+        self._earlier: dict[str, float] | None = None  # the settings before the previous step
         if not trainer.lightning_module._compiler_ctx:
             watch_step_reads(trainer, lambda reader: self._warn(f"global_step, which {reader} reads"), fit.patches)
         fit.patches.wrap(trainer.fit_loop.epoch_loop, "advance", self._step)
@@ -33,17 +34,23 @@ class FineTuningEffects:
 
     def _step(self, advance: Callable[..., None], *args: Any) -> None:
         federation = self._federation
-        is_due = self._comparisons < MAX_COMPARISONS and federation.joint_index and not self._has_warned
-        if not (is_due and (self._personal or first_phase_after_mix(federation))):
+        if self._comparisons >= MAX_COMPARISONS or self._has_warned:
             return advance(*args)
-        index, before = federation.joint_index, self._settings()
+        index, earlier = federation.joint_index, self._earlier
+        is_due = index and (self._personal or first_phase_after_mix(federation))
+        before = self._earlier = self._settings() if is_due or not index else None
         advance(*args)
-        # Not after the round's last step, with which epoch schedules advance.
-        phase = federation.phases[federation.position.joint_batch.phase] if federation.joint_index > index else None
-        if phase is not None and (phase == self._personal if self._personal else phase.after_mix):
-            self._comparisons += 1
-            for name in (name for name, now in self._settings().items() if abs(before.get(name, now) - now) > 0):
-                self._warn(f"{name}, which each step changes")
+        if before is None or not is_due or federation.joint_index == index:
+            return
+        phase = federation.phases[federation.position.joint_batch.phase]
+        if not (phase == self._personal if self._personal else phase.after_mix):
+            return
+        self._comparisons += 1
+        names = [name for name, now in self._settings().items() if abs(before.get(name, now) - now) > 0]
+        if federation.joint_index < index:  # the round's last step, with which epoch schedules advance too
+            names = [name for name in names if earlier is not None and earlier.get(name) != before[name]]
+        for name in names:
+            self._warn(f"{name}, which each step changes")
 
     def _settings(self) -> dict[str, float]:
         """The numbers of the module and the optimizers that are common to all clients."""
