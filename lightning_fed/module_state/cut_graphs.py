@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.module_state.objects import walk
+from lightning_fed.layer_trace import upstream
 from lightning_fed.module_state.snapshot import untracked
 from lightning_fed.module_state.tensor_subclasses import detach
 
@@ -47,13 +47,15 @@ class Cut(torch.autograd.Function):
 
 def is_intact(tensor: Tensor) -> bool:
     """Whether no backward pass has freed a part of its graph, and nothing has overwritten what that needs."""
+    if tensor.grad_fn is None:
+        return False
     try:
-        for _, node in walk([(0, tensor.grad_fn)], lambda _, node: [(0, x) for x, _ in node.next_functions if x]):
+        for node in upstream([tensor.grad_fn]):
             for raw, name in saved_by(node.__class__):
                 saved = getattr(node, raw)
                 if not any(each.unpack_hook for each in (saved if isinstance(saved, tuple) else [saved])):
                     getattr(node, name)  # a hook could recompute a checkpointed segment
-    except (RuntimeError, AttributeError):  # the latter without a graph
+    except (RuntimeError, AttributeError):
         return False
     return True
 

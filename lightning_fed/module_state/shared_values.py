@@ -91,13 +91,13 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     hooks = (hook for layer in module.modules() for kind in TORCH_HOOKS for hook in getattr(layer, kind).values())
     of_hooks = {id(getattr(hook, "__self__", hook)) for hook in hooks}
     optimizers = [*map(id, getattr(trainer, "optimizers", ()))]  # whose schedulers are per client
-    trained = {id(each) for optimizer in getattr(trainer, "optimizers", ()) for each in tensors_of(optimizer)}
+    trained = {id(each) for optimizer in getattr(trainer, "optimizers", ()) for each in parameters_of(optimizer)}
     for path, value in held:
         if id(value) in of_hooks and is_users(type(value).__module__) and not isinstance(value, (nn.Module, Callback)):
             owners[f"{path}.{type(value).__name__}"] = value
         elif isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers:
             owners[path] = value
-        elif isinstance(value, Optimizer) and trained.isdisjoint(map(id, weights := tensors_of(value))):
+        elif isinstance(value, Optimizer) and trained.isdisjoint(map(id, weights := parameters_of(value))):
             # It goes on training the first client's, unless they are parameters, whose `data` are swapped.
             yield (ATTACHED, f"{path}.param_groups"), next(filter(is_variable, weights), None)
             yield from itertools.islice(walk([((ATTACHED, f"{path}.state"), value.state)], references), MAX_ENTRIES)
@@ -113,8 +113,8 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
                 yield (ATTACHED, f"{path}.{key}"), value
 
 
-def tensors_of(optimizer: Optimizer) -> list[Tensor]:
-    return [each for group in optimizer.param_groups for each in group["params"]]
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def hidden_in(path: str, value: Any) -> Found:

@@ -46,7 +46,6 @@ from lightning_fed.features.sample_privacy.poisson import (
 )
 from lightning_fed.features.sample_privacy.step_state import StepState
 from lightning_fed.federation.checks.settings import check_optimizers_are_known
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
@@ -58,6 +57,7 @@ from lightning_fed.federation.privacy_options import SampleLevelPrivacy, SpentBy
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.shared_values import parameters_of
 from lightning_fed.module_state.snapshot import Usage, tensors_in
 from lightning_fed.second_pass import ignore_log, transferred, untraced
 

@@ -12,10 +12,10 @@ from torch.optim import Optimizer
 
 from lightning_fed.features.vectorized.clipping import clip_each
 from lightning_fed.features.vectorized.compiled.step import CompiledStep
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import is_of_torch
+from lightning_fed.module_state.shared_values import parameters_of
 
 
 class GroupUpdate:

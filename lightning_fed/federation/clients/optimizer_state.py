@@ -32,14 +32,11 @@ from lightning_fed.federation.clients.values import (
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
+from lightning_fed.module_state.shared_values import parameters_of
 
 OptimizerState = defaultdict[Any, dict[Any, Any]]
 # In a client's optimizer state: for each parameter group, what the optimizer has added to its hyperparameters.
 ADDED = "added to param_groups"
-
-
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def with_inner(optimizers: Iterable[Optimizer], *, in_collections: bool = False) -> list[Optimizer]:

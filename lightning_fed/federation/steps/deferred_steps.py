@@ -19,11 +19,11 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
+from lightning_fed.module_state.shared_values import parameters_of
 
 SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may change them before the deferred step
 

@@ -20,12 +20,12 @@ from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 from torch.optim import SGD, Optimizer
 
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.clients.parameters import has_duplicates
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.clients.training_states import COUNTS
 from lightning_fed.federation.steps.direct_calls import Closure
 from lightning_fed.federation.steps.optimizer_trials import copy_for, is_of_torch, trial
+from lightning_fed.module_state.shared_values import parameters_of
 
 SMALL, PIECE = 2**16, 2**20  # elements up to which parameters are joined, and above which one is cut
 # Odd sizes: kernels treat the elements after the last full SIMD vector separately, and may round them differently.

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.optimizer_state import parameters_of
+from lightning_fed.module_state.shared_values import parameters_of
 
 
 def allow_backward(output: Any, hooks_in_use: Iterable[str]) -> None:

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -32,6 +31,7 @@ from lightning_fed.federation.steps.single_samples import (
     with_running_statistics,
 )
 from lightning_fed.module_state.layer_flags import LayerFlags
+from lightning_fed.module_state.shared_values import parameters_of
 from lightning_fed.second_pass import MissingForward, isolated, without_metrics
 
 

@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.clients.optimizer_state import parameters_of
 from lightning_fed.federation.steps.idle_steps import IdleSteps
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.module_state.shared_values import parameters_of
 
 
 class ManualSteps:

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import isolate_rng
-from lightning_fed.federation.clients.optimizer_state import parameters_of, with_inner
+from lightning_fed.federation.clients.optimizer_state import with_inner
+from lightning_fed.module_state.shared_values import parameters_of
 
 
 def is_of_torch(optimizer: Optimizer) -> bool:
