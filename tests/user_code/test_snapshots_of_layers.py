@@ -85,3 +85,13 @@ def test_a_callback_updates_each_clients_average(make, callback):
     for row, data in zip(strategy.bank.rows.matrix, DATA):
         alone = fit(Student(make), "auto", DataLoader(data), callbacks=[callback()])
         torch.testing.assert_close(row[:3], nn.utils.parameters_to_vector(alone.net.parameters()), rtol=0, atol=1e-10)
+
+
+def test_a_callback_that_saves_the_average_stores_no_dummy_weights(tmp_path):
+    class Saves(Callback):
+        def on_train_batch_end(self, trainer, module, *_):
+            if trainer.global_step % 4 == 0:
+                torch.save(module.kept.state_dict(), tmp_path / f"{trainer.global_step}.pt")
+
+    fit(Student(AveragedModel), FedAvgStrategy(), callbacks=[Saves()])
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["4.pt", "8.pt"]

@@ -36,7 +36,7 @@ def writes_weights(callback: Callback, name: str, module: LightningModule, may_w
         callback: the user's.
         name: of its batch hook.
         module: the user's.
-        may_write: the hook reads weights, and changes some tensor in place.
+        may_write: the hook reads weights, and changes some tensor in place or may update an ``AveragedModel``.
         of_trained: a write to other weights than a copy counts too.
     """
     weights = trained(module)
@@ -85,6 +85,7 @@ def changes_filled(
         attributes.add_attributes(callback)
         for owner in (builtins, io):
             patches.wrap(owner, "open", partial(open_without_writing, get_ident()))
+        patches.wrap(torch, "save", partial(save_without_writing, get_ident()))
         with suppress(Exception), redirect_stdout(io.StringIO()):
             getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
         keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
@@ -98,6 +99,12 @@ def open_without_writing(
 ) -> Any:
     """A monitor must not record the dummy weights. Other threads, such as a logger's, go on writing."""
     return open_file(file if {*mode} <= {*"rbt"} or get_ident() != thread else os.devnull, mode, *args, **kwargs)
+
+
+def save_without_writing(thread: int, save: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+    """``torch.save`` opens a path without ``open``."""
+    if get_ident() != thread or not isinstance(f, str | os.PathLike):
+        save(obj, f, *args, **kwargs)
 
 
 def state_of(callback: Callback, name: str, skip: set[int]) -> Snapshot:

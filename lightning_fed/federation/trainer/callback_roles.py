@@ -92,9 +92,7 @@ class BatchHook:
     def _writes_weights(self, of_trained: bool) -> bool:
         from lightning_fed.federation.callbacks.weight_writers import writes_weights
 
-        layers = self._module.named_modules()
-        averages = {path.rpartition(".")[2] for path, layer in layers if isinstance(layer, AveragedModel)}
-        may_write = self.may_write or bool(self.names & averages)  # whose update is torch's code
+        may_write = self.may_write or any(isinstance(layer, AveragedModel) for layer in self._module.modules())
         return writes_weights(self.callback, self.name, self._module, may_write and self.reads_weights, of_trained)
 
     def runs_per_client(
