@@ -33,7 +33,10 @@ class ChangeDetector:
     Attributes:
         common: by id, the paths of the module's own objects, which clients' values only refer to.
         is_stale: ``known`` has changed since the last scan.
+        creations: a ``SharedCreations``, once a turn has created something that clients cannot own.
     """
+
+    creations: Any = None
 
     def __init__(
         self,
@@ -53,12 +56,12 @@ class ChangeDetector:
         self._weights = [each for each in weights if id(each[2]) in row_ids]
         self.leaves = LeafWatcher(module, self.in_rows, width)
         self.common: dict[int, str] = {}
-        self._with_new_weights: set[str] = set()
         self.scan()
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy searches again, because the graph holds ids and the engine's patches of the module."""
-        return {name: value for name, value in vars(self).items() if name != "graph"} | {"is_stale": True}
+        state = {name: value for name, value in vars(self).items() if name != "graph"}
+        return state | {"is_stale": True, "creations": None}
 
     @cached_property
     def graph(self) -> ObjectGraph:
@@ -126,11 +129,7 @@ class ChangeDetector:
         written = self.leaves.changed(thorough) if self.leaves.watches else []
         if not written and (not (had_turn or self.leaves.watches) or self.graph.baseline.is_unchanged()):
             return
-        if had_turn and self.graph.has_other_submodules() and self._has_replaced_layers():
-            raise ValueError(
-                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
-                "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
-            )
+        created = self._added_layers() if had_turn and self.graph.has_other_submodules() else {}
         viewed = [each for each in written if type(each.value) in (Tensor, np.ndarray)]
         warn_of_parted_views((watch.places[0].name, watch.value) for watch in viewed)
         changes = [*self.graph.changes()]
@@ -140,11 +139,14 @@ class ChangeDetector:
                 "do not hold that. Choose it in every step by a flag, which is per client and saved.",
                 stacklevel=1,
             )
-        for place, old in changes if had_turn else ():
-            self._count_new_weights(place, old)
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
         found[:0] = [place for place, _ in changes if wraps_layer(place)]  # else clients wrap each other's wrappers
+        for place, old in changes if had_turn else ():
+            if place not in found and not place.is_frozen:
+                created[place.name.removesuffix(CONTENTS)] = new_in(place, old)
+        if created:
+            self._note_shared(created)
         baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}
         for place in (*found, *(place for watch in written for place in watch.places)):
             old = olds.get(place.id, place.get() if place.key is None else place.stored)
@@ -158,27 +160,23 @@ class ChangeDetector:
                 yield place, old, copied(old, baselines, self.common)
         self.refresh(thorough)
 
-    def _count_new_weights(self, place: Place, old: Any) -> None:
-        """Layers outside the submodules stay shared. The first ones set the module up; later ones are snapshots."""
-        known = {*map(id, inner_of(old))}
-        new = [each for each in inner_of(place.get()) if id(each) not in known] if place.key is None else place.stored
-        if place.is_frozen or not any(map(has_weights, atoms_of(new, self.common))):
-            return
-        if place.name in self._with_new_weights:
-            warnings.warn(
-                f"Training steps put new layers or parameters into {place.name.removesuffix(CONTENTS)!r}, which the "
-                "clients of a process share and checkpoints do not hold. Keep cloned tensors instead, or copy the "
-                "weights into a frozen submodule.",
-                stacklevel=1,
-            )
-        self._with_new_weights.add(place.name)
+    def _note_shared(self, created: dict[str, Any]) -> None:
+        from lightning_fed.federation.clients.shared_creations import SharedCreations
 
-    def _has_replaced_layers(self) -> bool:
-        """Not counting those without tensors that steps create, such as a loss on its first use."""
-        now = {id(part): part for part in self._module.modules()}
-        added = [now[key] for key in now.keys() - self._modules.keys()]
+        self.creations = self.creations or SharedCreations()
+        self.creations.add(created, self.common)
+
+    def _added_layers(self) -> dict[str, Any]:
+        """Steps may create layers without tensors, such as a loss on its first use."""
+        now = {id(part) for part in self._module.modules()}
+        added = {name: part for name, part in self._module.named_modules() if id(part) not in self._modules}
         is_removed = any(id(part) in self._modules and id(part) not in now for part in self._parts)
-        return is_removed or any([*part.parameters(), *part.buffers()] for part in added)
+        if is_removed or any([*part.parameters(), *part.buffers()] for part in added.values()):
+            raise ValueError(
+                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
+                "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
+            )
+        return added
 
     def _is_state(self, place: Place, old: Any) -> bool:
         """Whether a place that holds other objects than before becomes per client."""
@@ -186,8 +184,7 @@ class ChangeDetector:
         if place.is_frozen:
             return id(old) in self.leaves.watches and isinstance(new, Tensor) and not equal(old.detach(), new.detach())
         if place.key is None:
-            known = {*map(id, inner_of(old))}
-            return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], self.common)
+            return is_data(new_in(place, old), self.common)
         is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
         return not is_same and is_data(old, self.common) and is_data(new, self.common)
 
@@ -201,8 +198,12 @@ def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Modu
             yield from frozen_children(child)
 
 
-def has_weights(value: Any) -> bool:
-    return isinstance(value, nn.Parameter) or (isinstance(value, nn.Module) and any(True for _ in value.parameters()))
+def new_in(place: Place, old: Any) -> Any:
+    """The value of an attribute, or the new entries of a collection."""
+    if place.key is not None:
+        return place.stored
+    known = {*map(id, inner_of(old))}
+    return [inner for inner in inner_of(place.get()) if id(inner) not in known]
 
 
 def wraps_layer(place: Place) -> bool:

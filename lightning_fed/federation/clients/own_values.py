@@ -95,6 +95,8 @@ class OwnValues(SavedValues):
             self.put_away()
             self._client = client
             self._put(self._of.get(client, {}))
+        if self.detector.creations and self._shared_writes.has_peers:
+            self.detector.creations.end_step()
         for name, place in self.places.items():
             if place.key is None and name not in self._shown:
                 if name in self._results:

@@ -1,0 +1,90 @@
+"""Warns of what steps create and clients cannot own: snapshots of layers, and objects built from one client's data."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Container, Iterable, Mapping
+from functools import partial
+from itertools import islice
+from types import FunctionType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributions import Distribution, Transform
+from torchmetrics import Metric
+
+from lightning_fed.federation.clients.values import atoms_of
+from lightning_fed.module_state.objects import closure_of, walk
+
+MAX_PARTS, MAX_ENTRIES = 200, 16  # that are searched of an object, and of a tensor
+
+
+class SharedCreations:
+    """Follows the functions, distributions and layers that turns add to a module."""
+
+    def __init__(self) -> None:
+        self._new: dict[str, Any] = {}  # by name, the objects of this joint step
+        self._earlier: dict[str, Any] = {}  # and those of the previous one
+        self._with_weights: set[str] = set()
+
+    def add(self, created: Mapping[str, Any], common: Container[int]) -> None:
+        """``created`` has a turn's objects by name, and ``common`` the ids of the module's earlier ones."""
+        self._new.update(created)
+        for name, value in created.items():
+            if any(map(has_weights, atoms_of(value, common))):
+                self._count_weights(name)
+
+    def _count_weights(self, name: str) -> None:
+        """The first ones set the module up; later ones are snapshots."""
+        if name in self._with_weights:
+            warnings.warn(
+                f"Training steps put new layers or parameters into {name!r}, which the clients of a process share and "
+                "checkpoints do not hold. Keep cloned tensors instead, or copy the weights into a frozen submodule.",
+                stacklevel=1,
+            )
+        self._with_weights.add(name)
+
+    def end_step(self) -> None:
+        """An object matters if it outlasts a joint step, and not if every turn builds it anew."""
+        kept = {name: value for name, value in self._earlier.items() if name not in self._new}
+        self._earlier, self._new = self._new, {}
+        for name, value in kept.items():
+            if any(is_computed(part) for _, part in islice(walk([(0, value)], parts_of), MAX_PARTS)):
+                warnings.warn(
+                    f"A training step has created {name!r}, which holds computed numbers and which the clients of a "
+                    "process share. If these come from a minibatch, all clients use one client's. Keep the numbers in "
+                    "an attribute or a buffer, which is per client and saved, and build the object in every step.",
+                    stacklevel=1,
+                )
+
+
+def has_weights(value: Any) -> bool:
+    return isinstance(value, nn.Parameter) or (isinstance(value, nn.Module) and any(True for _ in value.parameters()))
+
+
+def parts_of(_: int, value: Any) -> list[tuple[int, Any]]:
+    parts: Iterable[Any] = ()
+    if isinstance(value, FunctionType):
+        parts = dict(closure_of(value)), value.__defaults__, value.__kwdefaults__
+    elif isinstance(value, partial):
+        parts = value.func, value.args, value.keywords
+    elif isinstance(value, list | tuple | dict):
+        parts = dict.values(value) if isinstance(value, dict) else value
+    elif isinstance(value, Distribution | Transform):
+        parts = vars(value).values()
+    elif isinstance(value, nn.Module) and not isinstance(value, Metric) and not has_weights(value):
+        parts = *value.children(), *(each for name, each in vars(value).items() if not name.startswith("_"))
+    return [(0, part) for part in islice(parts, MAX_PARTS)]
+
+
+def is_computed(value: Any) -> bool:
+    """Whether a number, or one in a tensor, has more significant digits than a hyperparameter would."""
+    if type(value) is Tensor and value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
+        numbers, precision = value.detach().flatten()[:MAX_ENTRIES].tolist(), torch.finfo(value.dtype).eps
+    else:
+        numbers, precision = [value] if isinstance(value, float) else [], 0.0
+    return any(
+        math.isfinite(x) and not math.isclose(x, float(f"{x:.4g}"), rel_tol=max(precision, 2e-7)) for x in numbers
+    )
