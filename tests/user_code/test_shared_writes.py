@@ -73,6 +73,7 @@ def warnings_of(module, strategy=None, data=None):
         (GlobalGenerator, "the global NOISE"),
         (closure, "the closure variable shift.previous"),
         (ClassAttribute, "the class attribute ClassAttribute.calls"),
+        (lambda: Iterates(itertools.cycle([1, 2])), "the module's attribute Iterates.values"),
         (lambda: Iterates(itertools.count()), "the module's attribute Iterates.values"),
         (lambda: Iterates(random.random() for step in range(100)), "the module's attribute Iterates.values"),
         (lambda: Iterates(batch for batch in DataLoader(regression())), "the module's attribute Iterates.values"),

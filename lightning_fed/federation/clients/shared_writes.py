@@ -33,8 +33,10 @@ class SharedWrites:
             return
         before, self._before, self._steps_left = self._before, None, self._steps_left - 1
         now = {name: value for name, value in self._values().items() if name in before or name[0] == ATTACHED}
-        self._changes.update(name for name, value in now.items() if before.get(name) != value)
-        if names := [" ".join(name) for name, count in self._changes.items() if count == CHANGES]:
+        for name in (name for name, value in now.items() if before.get(name) != value):
+            is_iterator = isinstance(before.get(name), list)  # a short cycle shows progress only in its first pass
+            self._changes[name] += CHANGES if is_iterator else 1
+        if names := [" ".join(name) for name, count in self._changes.items() if count >= CHANGES]:
             self._steps_left = 0
             rank_zero_warn(
                 f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "
