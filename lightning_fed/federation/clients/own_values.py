@@ -20,6 +20,7 @@ from lightning_fed.federation.clients.values import (
     detached,
     equal,
 )
+from lightning_fed.module_state.generators import is_generator
 from lightning_fed.module_state.weight_views import warn_of_weight_views
 
 
@@ -121,15 +122,23 @@ class OwnValues(SavedValues):
 
     def _find(self, client: int, had_turn: bool) -> None:
         has_wrapper = False  # wrappers come first
+        changed: dict[int, str] = {}  # by id, the objects with changed contents
         for place, old, begin in self.detector.new_state(self.compares_all, had_turn):
             self._add(place, begin)
             warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
+            is_inside = place.key is None or place.stored is old
+            if (is_inside or place.in_plain_object) and not is_generator(old):
+                changed[id(place.stored if is_inside else place.owner)] = place.name.removesuffix(CONTENTS)
             has_wrapper |= wraps_layer(place)
             if has_wrapper or self.hooks.are_new_in(place.owner):
                 self._hook_values.add(place, self.hooks.link(place.get))
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
+        if changed and self._shared_writes.has_peers:
+            from lightning_fed.step_watchers.loader_reads import warn_of_loader_reads
+
+            warn_of_loader_reads(getattr(self._module, "_trainer", None), changed)
 
     def verify_tracking(self) -> None:
         """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
