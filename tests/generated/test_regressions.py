@@ -964,6 +964,10 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "ditto", "scheduler": "warm_up"}, "personal models also count", True),
         ({"strategy": "ditto", "scheduler": "epochs"}, "personal models also count", False),
         ({"strategy": "econtrol", "skips": True}, "counts as zero", True),
+        ({"strategy": "local", "scheduler": "plateau"}, "equal to separate fits", True),
+        ({"strategy": "local", "scheduler": "warm_up", "unequal": 80}, "equal to separate fits", True),
+        ({"strategy": "local", "scheduler": "warm_up"}, "equal to separate fits", False),
+        ({"strategy": "local", "scheduler": "epochs", "unequal": 80}, "equal to separate fits", False),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):

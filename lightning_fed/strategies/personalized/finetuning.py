@@ -1,7 +1,9 @@
 """The two baselines of personalization: training alone, and fine-tuning FedAvg's global model."""
 
 from torch import Tensor
+from typing_extensions import override
 
+from lightning_fed.federation.checks.schedule_warnings import warn_of_common_schedule
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 
@@ -25,6 +27,11 @@ class LocalTrainingStrategy(PersonalizedStrategy):
 
     sends_model, has_consensus, may_skip_updates = False, False, True
     supports_fault_tolerance = True
+
+    @override
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        warn_of_common_schedule(self.federation, self._connected_module.trainer)
 
     def server_step(self, rows: Tensor) -> None:
         if self.is_elastic:  # wait for the running sites: one that falls behind would skip the rounds of the others
