@@ -28,6 +28,8 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
 
+Measure = Callable[[LightningModule, Any], Tensor | float | None]
+
 
 class HeadReached(BaseException):
     """Ends a step whose remainder is not needed; the user's ``except Exception`` does not catch it."""

@@ -15,9 +15,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.module_state.precision import state_dtype
-from lightning_fed.second_pass import MissingForward, isolated, restored_modes, restored_requires_grad
-
-Measure = Callable[[LightningModule, Any], Tensor | float | None]
+from lightning_fed.second_pass import Measure, MissingForward, isolated, restored_modes, restored_requires_grad
 
 
 def each_client(

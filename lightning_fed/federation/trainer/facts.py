@@ -28,14 +28,13 @@ from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.rounds.client_pass import Measure, each_client
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
-from lightning_fed.second_pass import transferred
+from lightning_fed.second_pass import Measure, transferred
 
 
 def of_federation(path: str, says: str = "") -> Any:
@@ -183,6 +182,8 @@ class FederationFacts(FederationProcesses):
         Raises:
             RuntimeError: inside a local step, where the module is the client that takes it.
         """
+        from lightning_fed.federation.rounds.client_pass import each_client
+
         if self.fit.has_joint_step and self.fit.joint_step.local.part is not None:
             raise RuntimeError(
                 "each_client cannot be called during a local step. Call it before or after, for example in "
@@ -227,6 +228,8 @@ class FederationFacts(FederationProcesses):
         Raises:
             ValueError: if the function returns another shape.
         """
+        from lightning_fed.federation.rounds.client_pass import each_client
+
         module, sizes = self._connected_module, [len(self.shards[client]) for client in clients]
         values = torch.zeros(sum(sizes), dtype=torch.float64)
         of_client = dict(zip(clients.tolist(), values.split(sizes)))

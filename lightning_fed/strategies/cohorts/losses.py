@@ -7,9 +7,8 @@ from typing import Any, cast
 import numpy as np
 
 from lightning_fed.federation.plan.participation import Course
-from lightning_fed.federation.rounds.client_pass import Measure
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.second_pass import training_loss
+from lightning_fed.second_pass import Measure, training_loss
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
