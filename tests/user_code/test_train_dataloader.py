@@ -234,3 +234,12 @@ def warns_of_partial_pass(devices):
 @pytest.mark.integration
 def test_a_pass_over_only_one_ranks_clients_warns():
     assert run_ranks(2, warns_of_partial_pass, 2)[0] and not warns_of_partial_pass(1)
+
+
+@pytest.mark.parametrize("name", ["indexed", "held out", "own loaders"])
+@pytest.mark.parametrize("case", ["training data", "other data", "length"])
+def test_a_hook_that_iterates_the_programs_own_loader_gets_a_warning(name, case, recwarn):
+    data = DATA[name][0]()
+    use = {"training data": lambda: [*data], "other data": lambda: [*DATA[name][0]()], "length": lambda: len(data)}
+    fit(FedAvgStrategy(num_clients=3), data, callbacks=[LambdaCallback(on_train_start=lambda *_: use[case]())])
+    assert any("with a loader of its own" in str(each.message) for each in recwarn) == (case == "training data")

@@ -16,6 +16,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
 from lightning_fed.federation.steps.scheduler_steps import update_unfinished
+from lightning_fed.step_watchers.pooled_data import watch_own_loaders
 
 
 def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
@@ -45,6 +46,8 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
         nonlocal is_sized
         if postponed is trainer.fit_loop._data_fetcher and postponed is not None:
             iter(postponed)
+        if federation.num_clients > 1:
+            watch_own_loaders(trainer, fit.patches)
         on_run_start()
         by_user = is_sized
         watch_schedules(federation, trainer, lambda: is_sized, fit.patches)
