@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.shared_values import parameters_of
 
 
 def watch_kept_gradients(module: LightningModule, patches: Patches) -> None:
@@ -19,6 +18,9 @@ def watch_kept_gradients(module: LightningModule, patches: Patches) -> None:
     own, stepped = patches.enter_context(Patches()), set[Tensor]()
     tested: set[tuple[int, int]] = set()  # steps; the first may be the only one that clears
     keeps_tensors = False
+
+    def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+        return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     def zero_grad(hook: Callable[..., None], epoch: int, batch_idx: int, optimizer: Optimizer) -> None:
         nonlocal keeps_tensors

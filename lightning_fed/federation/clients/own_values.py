@@ -136,7 +136,7 @@ class OwnValues(SavedValues):
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
         if changed and self._shared_writes.has_peers:
-            from lightning_fed.step_watchers.loader_reads import warn_of_loader_reads
+            from lightning_fed.federation.clients.loader_reads import warn_of_loader_reads
 
             warn_of_loader_reads(getattr(self._module, "_trainer", None), changed)
 

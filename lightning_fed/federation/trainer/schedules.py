@@ -11,12 +11,12 @@ import numpy as np
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checks.optimization_warnings import watch_steps
+from lightning_fed.federation.checks.pooled_data import watch_own_loaders
 from lightning_fed.federation.checks.schedule_warnings import watch_schedules
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
 from lightning_fed.federation.steps.scheduler_steps import update_unfinished
-from lightning_fed.step_watchers.pooled_data import watch_own_loaders
 
 
 def adapt_schedules(trainer: Trainer, fit: Fit) -> None:

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.data.sample_checksums import nested
+from lightning_fed.federation.checks.optimization_warnings import training_sets
 from lightning_fed.module_state.shared_values import is_users
 
 PASS_ON = "tqdm", "torch.", "lightning_fed.data.client_loaders"  # these iterate for their caller
@@ -37,6 +37,6 @@ def watch_own_loaders(trainer: Any, patches: Patches) -> None:
 
 
 def training_datasets(trainer: Any) -> Iterator[Any]:
-    yield from nested(getattr(getattr(trainer.train_dataloader, "dataset", None), "data_of_user", None))
+    yield from training_sets(trainer)
     for feed in getattr(trainer.strategy.federation.sources, "feeds", {}).values():
         yield getattr(feed.source.loader, "dataset", None)
