@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from traceback import walk_stack
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import DataLoader, _BaseDataLoaderIter
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
@@ -19,9 +19,9 @@ PASS_ON = "tqdm", "torch.", "lightning_fed.data.client_loaders"  # these iterate
 
 def watch_own_loaders(trainer: Any, patches: Patches) -> None:
     """A subclass's or a wrapper's ``__iter__`` may run for the engine, and so does not count."""
-    iterate = DataLoader.__iter__
+    initialize = _BaseDataLoaderIter.__init__  # a patched `DataLoader.__iter__` would be taken for a custom one
 
-    def __iter__(loader: DataLoader[Any]) -> Any:
+    def start_pass(iterator: Any, loader: DataLoader[Any]) -> None:
         frames = walk_stack(sys._getframe(1))
         callers = ((str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame, _ in frames)
         package, function = next((each for each in callers if not each[0].startswith(PASS_ON)), ("torch", ""))
@@ -31,9 +31,9 @@ def watch_own_loaders(trainer: Any, patches: Patches) -> None:
                 "The program iterates over clients' training data with a loader of its own. If training uses the "
                 "result, such as class weights or centroids, clients share data, and no privacy setting covers that."
             )
-        return iterate(loader)
+        initialize(iterator, loader)
 
-    patches.set(DataLoader, "__iter__", __iter__)
+    patches.set(_BaseDataLoaderIter, "__init__", start_pass)
 
 
 def training_datasets(trainer: Any) -> Iterator[Any]:
