@@ -10,6 +10,7 @@ from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.utilities import move_data_to_device
 from torch.utils.data import DataLoader
+from torchmetrics import Metric
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -249,3 +250,32 @@ def test_a_sum_over_validation_steps_in_the_hyperparameters():
     module.hparams.seen = 0
     with pytest.warns(UserWarning, match="clients' models change .*seen"):
         fit(module, evaluate="clients")
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "clients", "both"])
+@pytest.mark.parametrize("name", ["float", "tensor"])
+def test_state_that_validation_steps_carry(name, evaluate, recwarn):
+    fit(Sums(name, in_training=False), evaluate=evaluate)
+    assert any("their own model's" in str(each.message) for each in recwarn) == (evaluate != "consensus")
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "clients"])
+def test_a_metric_class_of_the_user_that_counts_samples(evaluate, recwarn):
+    class Count(Metric):
+        def __init__(self):
+            super().__init__()
+            self.add_state("seen", [], "cat")
+
+        def update(self, x):
+            self.seen.append(x)
+
+        def compute(self):
+            return torch.tensor(len(torch.cat(self.seen)))
+
+    class Counts(AfterValidation):
+        def validation_step(self, x):
+            self.total.update(x)
+
+    module = Counts("float", in_training=False)
+    module.total, module.read = Count(), Count.compute
+    assert (fit(module, evaluate=evaluate).result != 12) == has_warned(recwarn) == (evaluate == "clients")

@@ -1,4 +1,4 @@
-"""Notices evaluation steps of clients' models that add up values which the epoch's hook then miscounts."""
+"""Notices evaluation steps of clients' models that carry state, or add up values which the epoch's hook miscounts."""
 
 from __future__ import annotations
 
@@ -41,9 +41,13 @@ def watching_sums(module: LightningModule, evaluate: str, is_common: bool, step:
         if evaluate == "clients" and is_common:
             effect = "The epoch's hook finds each sample there once per client, which only a mean or ratio cancels."
             watches.append((partial(totals_of, module), f"{effect} {FIX}"))
-    before, output = [read() for read, _ in watches], step()
+    if evaluate != "personal":
+        effect = "If later steps read it, as a recurrent state or a running mean, they do not find their own model's."
+        watches.append((partial(carried_values, module), f"{effect} Use evaluate='consensus' then."))
+    before, output, named = [read() for read, _ in watches], step(), set[str]()
     for old, (read, advice) in zip(before, watches):
-        if old and (name := first_changed(old, read())):
+        if old and (name := first_changed(old, read())) and name not in named:
+            named.add(name)
             rank_zero_warn(f"With evaluate={evaluate!r}, the steps of clients' models change {name!r}. {advice}")
     return output
 
@@ -60,12 +64,22 @@ def totals_of(layer: nn.Module) -> dict[str, Any]:
 def total_of(value: Any) -> Any:
     if isinstance(value, Metric):
         is_counting = COUNTING.fullmatch(type(value).__name__) and getattr(value, "normalize", None) in (None, "none")
-        return counts_of(value) if is_counting else None
+        return counts_of(value) if is_counting or is_users(type(value).__module__) else None
     if is_numeric_array(value):  # a sum has only zeros at first
         with suppress(RuntimeError):  # some dtypes lack `any`
             is_zero = prod(value.shape) <= MAX_ENTRIES and not value.any()
             return repr(value.item()) if not value.ndim else 0 if is_zero else None
     return len(value) if isinstance(value, (list, deque)) else value if type(value) in NUMBERS else None
+
+
+def carried_values(module: LightningModule) -> dict[str, Any]:
+    """Copies of the floats, and of the first entries of the tensors, in the attributes of the user's layers."""
+    parts = ((".".join(map(str, keys)), part) for keys, part in held_parts(module))
+    return {
+        name: part.detach().flatten()[:MAX_ENTRIES].clone() if isinstance(part, Tensor) else part
+        for name, part in parts
+        if isinstance(part, float) or (isinstance(part, Tensor) and is_numeric_array(part))
+    }
 
 
 def metric_attributes(module: LightningModule) -> dict[str, Any]:
