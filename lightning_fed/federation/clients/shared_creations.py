@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Container, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from types import FunctionType
@@ -81,10 +82,9 @@ def parts_of(_: int, value: Any) -> list[tuple[int, Any]]:
 
 def is_computed(value: Any) -> bool:
     """Whether a number, or one in a tensor, has more significant digits than a hyperparameter would."""
-    if type(value) is Tensor and value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
-        numbers, precision = value.detach().flatten()[:MAX_ENTRIES].tolist(), torch.finfo(value.dtype).eps
-    else:
-        numbers, precision = [value] if isinstance(value, float) else [], 0.0
-    return any(
-        math.isfinite(x) and not math.isclose(x, float(f"{x:.4g}"), rel_tol=max(precision, 2e-7)) for x in numbers
-    )
+    numbers, precision = [value] if isinstance(value, float) else [], 2e-7  # a float may come from float32
+    if type(value) is Tensor and value.is_floating_point():
+        precision = max(precision, torch.finfo(value.dtype).eps)
+        with suppress(RuntimeError):  # such as a sparse tensor, or one that has escaped from vmap
+            numbers = value.detach().flatten()[:MAX_ENTRIES].tolist()
+    return any(math.isfinite(x) and not math.isclose(x, float(f"{x:.4g}"), rel_tol=precision) for x in numbers)
