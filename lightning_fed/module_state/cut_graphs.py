@@ -47,9 +47,9 @@ class Cut(torch.autograd.Function):
 
 def is_intact(tensor: Tensor) -> bool:
     """Whether no backward pass has freed a part of its graph, and nothing has overwritten what that needs."""
-    if tensor.grad_fn is None:
-        return False
     try:
+        if tensor.grad_fn is None:  # which raises for an outdated view
+            return False
         for node in upstream([tensor.grad_fn]):
             for raw, name in saved_by(node.__class__):
                 saved = getattr(node, raw)

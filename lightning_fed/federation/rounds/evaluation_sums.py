@@ -41,7 +41,7 @@ def watching_sums(module: LightningModule, evaluate: str, is_common: bool, step:
         if evaluate == "clients" and is_common:
             effect = "The epoch's hook finds each sample there once per client, which only a mean or ratio cancels."
             watches.append((partial(totals_of, module), f"{effect} {FIX}"))
-    if evaluate != "personal":
+    if is_common:
         effect = "If later steps read it, as a recurrent state or a running mean, they do not find their own model's."
         watches.append((partial(carried_values, module), f"{effect} Use evaluate='consensus' then."))
     before, output, named = [read() for read, _ in watches], step(), set[str]()
