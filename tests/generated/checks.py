@@ -14,14 +14,13 @@ from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
 from tests.generated.callbacks import OWN_CALLBACKS
 from tests.generated.comparisons import (
-    LOST_VALUES,
     compare_metrics,
     compare_outputs,
     compare_runs,
     compare_weights,
     largest_difference,
     of_late_schedulers,
-    of_reloads,
+    of_lost_values,
     of_unequal_steps,
     unless_warned,
     without,
@@ -333,7 +332,7 @@ class Trial(RankChecks):
                 raise Skipped("it has warned that the shorter fit has released the aggregate of an unfinished round")
             if any("what on_save_checkpoint has added" in text for text in resumed.warnings):
                 raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
-            with unless_warned(resumed, LOST_VALUES, *of_reloads(p), *["Fine-tuning counts"] * has_fine_tuned):
+            with unless_warned(resumed, *of_lost_values(p), *["Fine-tuning counts"] * has_fine_tuned):
                 compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:

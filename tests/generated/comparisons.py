@@ -92,3 +92,8 @@ def of_late_schedulers(p):
 def of_reloads(p):
     """The warning that a loader's state is lost; a data module here creates it anew, and so must resume exactly."""
     return ["Resuming is not exact if"] * ("datamodule" not in p)
+
+
+def of_lost_values(p):
+    """The warnings of a resumed fit. A callback's factor can change the losses by which a rule ranks the clients."""
+    return LOST_VALUES, *of_reloads(p), *["After resuming, the strategy has read"] * ("factor" in p)

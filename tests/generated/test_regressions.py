@@ -975,6 +975,15 @@ def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_pat
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(("left_out", "warns"), [("", True), ("factor", False), ("participation", False)])
+def test_a_resumed_choice_by_losses_warns_of_a_callbacks_factor(left_out, warns, in_tmp_path):
+    p = {"strategy": "fedavg", "seed": 7, "participation": True, "factor": "random"}
+    p.pop(left_out, None)
+    resumed = fit(p, resume=fit(p, saves=True).saved.path)
+    assert any("before a batch hook set ['factor']" in text for text in resumed.warnings) == warns
+
+
+@pytest.mark.integration
 def test_sites_warn_if_their_copies_of_one_model_drift_apart(worker):
     verdict = worker.check({"strategy": "econtrol", "shuffle": True, "initializes": True}, ["sites"])["sites"]
     assert verdict.outcome == "skipped" and "ranks drift apart" in verdict.kind

@@ -164,6 +164,10 @@ class Companion(EngineCallback):
             from lightning_fed.federation.trainer.end_hook_values import EndHookValues
 
             EndHookValues(self.fit, trainer, ends_steps)
+        if trainer.ckpt_path and trainer.global_step and has_own("on_train_batch_start"):
+            from lightning_fed.federation.trainer.resumed_passes import watch_resumed_passes
+
+            watch_resumed_passes(self.fit, trainer)
         if has_own("on_train_epoch_start"):
             from lightning_fed.federation.trainer.start_hook_values import StartHookValues
 
