@@ -32,8 +32,8 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.loader import JointDataset
 from lightning_fed.federation.plan.randomness import seed_generators
+from lightning_fed.federation.rounds import client_pass
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
-from lightning_fed.federation.trainer import facts
 from lightning_fed.isolation.sandbox import Send, run_forked
 from lightning_fed.module_state.shared_values import checksum_of, is_users, reachable
 
@@ -103,11 +103,11 @@ class Samples:
 
     def change(self, trainer: Trainer, federation: Federation, client: int, names: Collection[str]) -> None:
         """Change the other clients' rows of some tables, except for the algorithm's own passes over their data."""
-        changes, each_client = self._changes, vars(facts)["each_client"]
+        changes, each_client = self._changes, client_pass.each_client
         shared = [each for each in shared_datasets(trainer, federation, client) if id(each.dataset) in self._tables]
 
         def apply() -> None:
-            changes.enter_context(Patch(facts, "each_client", on_original_data))
+            changes.enter_context(Patch(client_pass, "each_client", on_original_data))
             for each in shared:
                 changes.enter_context(changed(each, {*names} & {*self._tables[id(each.dataset)][1]}))
 
