@@ -198,23 +198,44 @@ class BuildsLoss(Net):
         return factor * self.penalty(super().training_step(batch, batch_idx))
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [(nn.Softplus, False, True), (nn.Softplus, False), (nn.Softplus, True)]
-    + [(lambda: lambda loss: 2 * loss, by_flag, is_none) for by_flag in (False, True) for is_none in (False, True)],
-)
-def test_a_resumed_fit_builds_a_loss_again(arguments, tmp_path):
+LOSSES = [nn.Softplus, lambda: lambda loss: 2 * loss]
+
+
+@pytest.mark.parametrize("has_placeholder", [False, True])
+@pytest.mark.parametrize("build", LOSSES)
+def test_a_resumed_fit_builds_a_loss_again(build, has_placeholder, tmp_path):
     def run(**settings):
-        return fit(lambda: BuildsLoss(*arguments), GossipStrategy(num_clients=2), **settings)
+        return fit(lambda: BuildsLoss(build, False, has_placeholder), GossipStrategy(num_clients=2), **settings)
 
     whole = run(callbacks=[SaveAfter(tmp_path / "a.ckpt")])
     assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
 
 
-@pytest.mark.parametrize(("num_clients", "has_placeholder"), [(1, False), (2, True)])
-def test_a_flag_that_may_guard_a_loss_gets_a_warning(num_clients, has_placeholder):
+@pytest.mark.parametrize("build", LOSSES)
+@pytest.mark.parametrize(("num_clients", "has_placeholder"), [(1, False), (2, False), (2, True)])
+def test_a_flag_that_may_guard_a_loss_gets_a_warning(num_clients, has_placeholder, build):
     with pytest.warns(UserWarning, match=r"If \['is_built'\] records that, a resumed fit lacks 'penalty'"):
-        fit(lambda: BuildsLoss(nn.Softplus, True, has_placeholder), FedAvgStrategy(num_clients=num_clients))
+        fit(lambda: BuildsLoss(build, True, has_placeholder), FedAvgStrategy(num_clients=num_clients))
+
+
+@pytest.mark.filterwarnings("ignore:.*records that")
+def test_a_flag_beside_a_function_that_each_epoch_creates_is_saved(tmp_path):
+    class ScalesOnce(Net):
+        is_scaled = False
+
+        def training_step(self, batch, batch_idx):
+            if batch_idx == 0:
+                self.penalty = lambda loss, factor=1 + self.current_epoch: factor * loss
+            if not self.is_scaled:
+                self.is_scaled = True
+                self.net[0].weight.data.mul_(0.5)
+            return self.penalty(super().training_step(batch, batch_idx))
+
+    def run(**settings):
+        return fit(ScalesOnce, FedAvgStrategy(num_clients=2), **settings)
+
+    run(max_epochs=1).trainer.save_checkpoint(tmp_path / "a.ckpt")
+    assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
 
 
 def test_a_checkpoint_warns_of_a_hooks_object_that_it_omits(tmp_path):

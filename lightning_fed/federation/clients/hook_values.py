@@ -32,7 +32,7 @@ class HookValues:
 
     def warn(self) -> None:
         """A checkpoint is being saved; say once what a fit that resumes from it may get wrong."""
-        problem = "A training step has installed a hook, a layer or a function, which checkpoints cannot hold."
+        problem = "A training step has installed a hook or replaced a method, which checkpoints cannot hold."
         if self._may_be_state:
             rank_zero_warn(
                 f"{problem} A resumed fit installs it again, and so resets {sorted(self._may_be_state)}. If later "

@@ -104,8 +104,8 @@ class OwnValues(SavedValues):
             from lightning_fed.federation.clients.shared_guards import share_handles
 
             share_handles(self, of_hooks.handles.pop(), () if of_hooks.omitted else of_hooks.saved, self._num_clients)
-        for flag in self.detector.creations.end_step(self._of, self._num_clients) if self.detector.creations else ():
-            self._hook_values.add(flag, True)
+        if self.detector.creations:
+            self.detector.creations.end_step(self._of, self._num_clients)
         for name, place in self.places.items():
             if place.key is None and name not in self._shown:
                 if name in self._results:
@@ -147,7 +147,7 @@ class OwnValues(SavedValues):
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
-        if changed and self._shared_writes.has_peers:
+        if changed and self._num_clients > 1:
             from lightning_fed.federation.clients.loader_reads import warn_of_loader_reads
 
             warn_of_loader_reads(getattr(self._module, "_trainer", None), changed)

@@ -43,11 +43,12 @@ class SharedCreations:
             found: the places that it has made per client.
         """
         for name, value in created.items():
-            if all(is_constant(atom) or is_leaf(atom) for atom in atoms_of(value, common)):
+            opaque = [atom for atom in atoms_of(value, common) if not (is_constant(atom) or is_leaf(atom))]
+            if not opaque:
                 continue  # equal to the earlier value, like the first weight of `weight_norm`
             self._new[name] = value
             self._flags.add(name, found)
-            if any(map(has_weights, atoms_of(value, common))):
+            if any(map(has_weights, opaque)):
                 self._count_weights(name)
 
     def _count_weights(self, name: str) -> None:
@@ -60,23 +61,19 @@ class SharedCreations:
             )
         self._with_weights.add(name)
 
-    def end_step(self, of_clients: Mapping[int, Mapping[str, Any]], num_clients: int) -> list[Place]:
-        """An object matters if it outlasts a joint step, and not if every turn builds it anew.
-
-        Returns:
-            The flags that guard the creation of such objects.
-        """
+    def end_step(self, of_clients: Mapping[int, Mapping[str, Any]], num_clients: int) -> None:
+        """An object matters if it outlasts a joint step, and not if every turn builds it anew."""
         kept = {name: value for name, value in self._earlier.items() if name not in self._new}
         self._earlier, self._new = self._new, {}
-        for name, value in kept.items() if num_clients > 1 else ():
-            if any(is_computed(part) for _, part in islice(walk([(0, value)], parts_of), MAX_PARTS)):
+        for name, value in kept.items():
+            self._flags.warn(name, of_clients.values())
+            if num_clients > 1 and any(is_computed(part) for _, part in islice(walk([(0, value)], parts_of), MAX_PARTS)):
                 warnings.warn(
                     f"A training step has created {name!r}, which holds computed numbers and which the clients of a "
                     "process share. If these come from a minibatch, all clients use one client's. Keep the numbers in "
                     "an attribute or a buffer, which is per client and saved, and build the object in every step.",
                     stacklevel=1,
                 )
-        return [flag for name in kept for flag in self._flags.guards_of(name, of_clients.values())]
 
 
 def warn_of_switched_functions(changes: Iterable[tuple[Place, Any]]) -> None:

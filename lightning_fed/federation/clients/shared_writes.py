@@ -19,8 +19,7 @@ class SharedWrites:
     """Compares such values before and after the clients' turns of the first joint steps."""
 
     def __init__(self, module: nn.Module, num_clients: int, own: Container[int]) -> None:
-        self._own, self.has_peers = own, num_clients > 1
-        self._module, self._steps_left = module, STEPS if num_clients > 1 else 0
+        self._module, self._own, self._steps_left = module, own, STEPS if num_clients > 1 else 0
         self._before: dict[Name, Any] | None = None
         self._changes: Counter[Name] = Counter()
 
