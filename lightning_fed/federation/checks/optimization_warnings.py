@@ -12,7 +12,6 @@ from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
-from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
 from lightning_fed.module_state.shared_values import is_users
@@ -96,6 +95,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.federation.checks.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_methods, watch_first_rank_writes
             from lightning_fed.step_watchers.hook_results import watch_hook_results
+            from lightning_fed.step_watchers.world_size import watch_world_size
 
             watch_hook_results(module, federation.ranks.site.gather_plain, patches)
             watch_first_rank_writes(federation, patches)

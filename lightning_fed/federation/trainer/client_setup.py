@@ -15,7 +15,6 @@ from lightning_fed.federation.callbacks.probes import early_probes, probe_tensor
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
-from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.exported import is_exported_unchanged
 from lightning_fed.federation.clients.parameters import trainable_parameters
@@ -191,6 +190,8 @@ class ClientSetup:
         federation, trainer = self.federation, module.trainer
         with self._auxiliary.hidden(module), Patches() as patches:
             if federation.layout.num_hosts == trainer.world_size > 1:
+                from lightning_fed.step_watchers.world_size import watch_world_size
+
                 watch_world_size(trainer, "configure_optimizers", lambda: True, patches)
             strategy.setup_optimizers(trainer)
         join_auxiliary(module, strategy.optimizers)
