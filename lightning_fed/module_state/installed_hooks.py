@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, wraps
@@ -77,12 +77,14 @@ class InstalledHooks:
         for each in (each for each in self._installed if client in each.clients):
             each.clients = each.clients - {client} | {FORMER}
 
-    def are_new_in(self, owner: Any) -> bool:
-        """Whether the client has left hooks in a module; anywhere, if the owner is a plain object."""
-        targets = {id(each.target) for each in self._in_place() if each.clients == {self._client}}
-        if not (targets and isinstance(owner, nn.Module)):
-            return bool(targets)
-        return not targets.isdisjoint(map(id, chain(owner.modules(), owner.parameters())))
+    def new_in(self, owner: Any) -> set[int]:
+        """The ids of the hooks that the client has left in a module; anywhere, if the owner is a plain object."""
+        new = [each for each in self._in_place() if each.clients == {self._client}]
+        parts = {*map(id, chain(owner.modules(), owner.parameters()))} if new and isinstance(owner, nn.Module) else ()
+        return {each.handle.id for each in new if not parts or id(each.target) in parts}
+
+    def has_any(self, ids: Container[int]) -> bool:
+        return any(each.handle.id in ids for each in self._in_place())
 
     def link(self, get: Callable[[], Any]) -> bool:
         """Whether hooks have captured a part of a value that is now per client. They then get each client's own."""

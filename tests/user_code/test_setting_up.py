@@ -156,6 +156,42 @@ def test_a_resumed_fit_installs_the_hooks_again(tmp_path):
     assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
 
 
+class ScalesBesideHook(Net):
+    """Installs a hook in each epoch, or once, and scales a layer once."""
+
+    def __init__(self, in_each_epoch):
+        super().__init__(norm=False)
+        self.in_each_epoch, self.handle, self.is_scaled = in_each_epoch, None, False
+
+    def training_step(self, batch, batch_idx):
+        if batch_idx == 0 if self.in_each_epoch else self.handle is None:
+            self.handle = self.net[0].register_forward_hook(lambda _, __, y: 0.5 * y)
+        if not self.is_scaled:
+            self.is_scaled = True
+            self.net[0].weight.data.mul_(0.5)
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        if self.in_each_epoch:
+            self.handle.remove()
+
+
+@pytest.mark.filterwarnings("error:.*checkpoints cannot hold")
+@pytest.mark.parametrize("num_clients", [1, 2])
+def test_a_flag_is_saved_once_the_hook_beside_it_is_removed(num_clients, tmp_path):
+    def run(**settings):
+        return fit(lambda: ScalesBesideHook(True), FedAvgStrategy(num_clients=num_clients), **settings)
+
+    run(max_epochs=1).trainer.save_checkpoint(tmp_path / "a.ckpt")
+    assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
+
+
+def test_a_checkpoint_warns_of_omitting_a_flag_if_a_handle_may_be_the_guard(tmp_path):
+    module = fit(lambda: ScalesBesideHook(False), FedAvgStrategy(num_clients=2), max_epochs=1)
+    with pytest.warns(UserWarning, match=r"and so resets \['is_scaled'\]"):
+        module.trainer.save_checkpoint(tmp_path / "a.ckpt")
+
+
 UNSET = object()
 
 

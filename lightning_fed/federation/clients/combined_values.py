@@ -81,7 +81,7 @@ class CombinedValues:
         self._client: int | None = None
         self.is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
         self.keeps, self.hooks = True, InstalledHooks()
-        self._hook_values, self._num_clients = HookValues(), num_clients
+        self._hook_values, self._num_clients = HookValues(self.hooks), num_clients
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
         self._shared_writes = SharedWrites(module, num_clients, self.detector.common)
         self._results = Results(self.detector.common)

@@ -100,10 +100,10 @@ class OwnValues(SavedValues):
 
             warn_of_skipped_setup(self, self._found_by)
         self._is_first_step &= not self._found_by
-        while (of_hooks := self._hook_values).handles:
+        for name in (of_hooks := self._hook_values).end_step():
             from lightning_fed.federation.clients.shared_guards import share_handles
 
-            share_handles(self, of_hooks.handles.pop(), () if of_hooks.omitted else of_hooks.saved, self._num_clients)
+            share_handles(self, name, () if of_hooks.omitted else of_hooks.saved, self._num_clients)
         if self.detector.creations:
             self.detector.creations.end_step(self._of, self._num_clients)
         for name, place in self.places.items():
@@ -142,8 +142,8 @@ class OwnValues(SavedValues):
             has_wrapper |= wraps_layer(place)
             if are_handles(place.stored):
                 self._hook_values.handles.add(place.name)
-            elif has_wrapper or self.hooks.are_new_in(place.owner):
-                self._hook_values.add(place, self.hooks.link(place.get))
+            elif (hook_ids := self.hooks.new_in(place.owner)) or has_wrapper:
+                self._hook_values.add(place, self.hooks.link(place.get), set() if has_wrapper else hook_ids)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
