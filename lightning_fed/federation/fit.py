@@ -192,6 +192,9 @@ class Fit:
     def has_joint_step(self) -> bool:
         return "joint_step" in vars(self)
 
+    def is_in_turn(self) -> bool:
+        return self.has_joint_step and self.joint_step.local.part is not None
+
     @property
     def is_within_joint_step(self) -> bool:
         """Whether some clients may have made a step that others have not."""

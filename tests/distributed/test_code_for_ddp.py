@@ -51,6 +51,16 @@ class CountsStepsOfRank(Net):
         self.steps = 4 / self.trainer.world_size
 
 
+class DividesBatch(Net):
+    def setup(self, stage):
+        self.batch_size = 4 // self.trainer.world_size
+
+
+class SizesGather(Net):
+    def on_train_epoch_end(self):
+        self.gathered = [None] * self.trainer.world_size
+
+
 class HasRateOfRank(Net):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.01 * (1 + self.global_rank))
@@ -128,10 +138,10 @@ def test_the_error_of_an_idle_ranks_hook_that_cannot_be_repeated_names_the_cause
         run_ranks(2, fit, WaitsFirst, {"cohort_size": 1})
 
 
-@pytest.mark.parametrize("kind", [ReadsWorldSize, CountsStepsOfRank, Net])
-def test_a_step_or_start_hook_that_reads_the_world_size_gets_a_warning(kind):
+@pytest.mark.parametrize("kind", [ReadsWorldSize, CountsStepsOfRank, DividesBatch, SizesGather])
+def test_training_code_that_reads_the_world_size_gets_a_warning(kind):
     (_, heard, _), _ = run_ranks(2, fit, kind, {})
-    assert ("reads trainer.world_size" in heard) == (kind is not Net)
+    assert ("reads trainer.world_size" in heard) == (kind is not SizesGather)
 
 
 class ReadsDevices(Net):

@@ -95,16 +95,11 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.federation.checks.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_methods, watch_first_rank_writes
             from lightning_fed.step_watchers.hook_results import watch_hook_results
-            from lightning_fed.step_watchers.world_size import watch_world_size
 
             watch_hook_results(module, federation.ranks.site.gather_plain, patches)
             watch_first_rank_writes(federation, patches)
             watch_first_rank_methods(hooks.local, patches)
             watch_collectives(hooks, patches)
-            reader, starts = "A training step or a hook", ("on_train_start", "on_train_epoch_start")
-            watch_world_size(
-                trainer, reader, lambda: hooks.local.part is not None or module._current_fx_name in starts, patches
-            )
         if federation.sharding.size == 1:
             watch_late_initialization(hooks.local, patches)
             has_personal = (

@@ -10,7 +10,6 @@ import numpy as np
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
-from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checks.runtime_checks import new_parameters
@@ -188,11 +187,7 @@ class ClientSetup:
 
     def _setup_training(self, strategy: StrategyHooks, module: LightningModule) -> None:
         federation, trainer = self.federation, module.trainer
-        with self._auxiliary.hidden(module), Patches() as patches:
-            if federation.layout.num_hosts == trainer.world_size > 1:
-                from lightning_fed.step_watchers.world_size import watch_world_size
-
-                watch_world_size(trainer, "configure_optimizers", lambda: True, patches)
+        with self._auxiliary.hidden(module):
             strategy.setup_optimizers(trainer)
         join_auxiliary(module, strategy.optimizers)
         if new_parameters(federation, module) and self._checkpointing.resume is None and self._can_broadcast:
