@@ -129,7 +129,11 @@ class ChangeDetector:
         written = self.leaves.changed(thorough) if self.leaves.watches else []
         if not written and (not (had_turn or self.leaves.watches) or self.graph.baseline.is_unchanged()):
             return
-        created = self._added_layers() if had_turn and self.graph.has_other_submodules() else {}
+        created: dict[str, Any] = {}
+        if had_turn and self.graph.has_other_submodules():
+            from lightning_fed.federation.clients.shared_creations import added_layers
+
+            created = added_layers(self._module, self._modules, self._parts)
         viewed = [each for each in written if type(each.value) in (Tensor, np.ndarray)]
         warn_of_parted_views((watch.places[0].name, watch.value) for watch in viewed)
         changes = [*self.graph.changes()]
@@ -156,18 +160,6 @@ class ChangeDetector:
             if (had_turn or place.is_registered) and place.name not in self._known:
                 yield place, old, copied(old, baselines, self.common)
         self.refresh(thorough)
-
-    def _added_layers(self) -> dict[str, Any]:
-        """Steps may create layers without tensors, such as a loss on its first use."""
-        now = {id(part) for part in self._module.modules()}
-        added = {name: part for name, part in self._module.named_modules() if id(part) not in self._modules}
-        is_removed = any(id(part) in self._modules and id(part) not in now for part in self._parts)
-        if is_removed or any([*part.parameters(), *part.buffers()] for part in added.values()):
-            raise ValueError(
-                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
-                "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
-            )
-        return added
 
     def _is_state(self, place: Place, old: Any) -> bool:
         """Whether a place that holds other objects than before becomes per client."""

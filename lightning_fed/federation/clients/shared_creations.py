@@ -76,6 +76,19 @@ class SharedCreations:
                 )
 
 
+def added_layers(module: nn.Module, earlier: Container[int], federated: Iterable[nn.Module]) -> dict[str, Any]:
+    """Steps may create layers without tensors, such as a loss on its first use. ``earlier`` has the others' ids."""
+    now = {id(part) for part in module.modules()}
+    added = {name: part for name, part in module.named_modules() if id(part) not in earlier}
+    is_removed = any(id(part) in earlier and id(part) not in now for part in federated)
+    if is_removed or any([*part.parameters(), *part.buffers()] for part in added.values()):
+        raise ValueError(
+            f"A training step of {type(module).__name__} replaced a submodule, so the clients of a rank "
+            "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
+        )
+    return added
+
+
 def warn_of_switched_functions(changes: Iterable[tuple[Place, Any]]) -> None:
     """``changes`` has the places that stay shared, each with its earlier value."""
     for name in (place.name for place, old in changes if switches_function(place, old)):
