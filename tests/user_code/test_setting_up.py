@@ -274,6 +274,46 @@ def test_a_flag_beside_a_function_that_each_epoch_creates_is_saved(tmp_path):
     assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
 
 
+class WeighsClasses(Net):
+    def __init__(self, how):
+        super().__init__(norm=False)
+        self.how = how
+
+    def training_step(self, batch, batch_idx):
+        scores, labels = self(batch[0]), batch[1]
+        weight = 1 / (1 + labels.bincount(minlength=CLASSES)).double()
+        if self.how == "function":
+            return nn.functional.cross_entropy(scores, labels, weight)
+        if self.how == "each step" or not hasattr(self, "criterion"):
+            self.criterion = nn.CrossEntropyLoss(weight)
+        return self.criterion(scores, labels)
+
+
+@pytest.mark.filterwarnings("error:A training step has created")
+@pytest.mark.parametrize("name", BY_FAMILY)
+def test_each_step_may_create_a_loss_with_class_weights(name):
+    ours, expected = (fit(lambda how=how: WeighsClasses(how), strategy(name)) for how in ("each step", "function"))
+    del ours.criterion
+    assert_same(ours, expected, 0)
+
+
+def test_class_weights_that_clients_share_get_a_warning():
+    with pytest.warns(UserWarning, match="has created 'criterion', which holds computed numbers or a buffer"):
+        fit(lambda: WeighsClasses("once"), FedAvgStrategy(num_clients=2))
+
+
+def fit_with_one_client_a_round(how, devices):
+    chosen = FedAvgStrategy(num_clients=4, cohort_size=1)
+    module = fit(lambda: WeighsClasses(how), chosen, devices=devices, max_epochs=5)
+    return {name: value.numpy() for name, value in module.net.state_dict().items()}
+
+
+@pytest.mark.integration
+def test_an_idle_rank_may_lack_the_class_weights():
+    for weights in run_ranks(2, fit_with_one_client_a_round, "each step", 2):
+        torch.testing.assert_close(weights, fit_with_one_client_a_round("function", 1), rtol=0, atol=1e-12)
+
+
 def test_a_checkpoint_warns_of_a_hooks_object_that_it_omits(tmp_path):
     class Records(Net):
         def training_step(self, batch, batch_idx):

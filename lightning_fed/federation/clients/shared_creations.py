@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributions import Distribution, Transform
+from torch.nn.modules.loss import _Loss
 from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import ACTIVE
@@ -67,9 +68,10 @@ class SharedCreations:
         self._earlier, self._new = self._new, {}
         for name, value in kept.items():
             self._flags.warn(name, of_clients.values())
-            if num_clients > 1 and any(is_computed(part) for _, part in islice(walk([(0, value)], parts_of), MAX_PARTS)):
+            parts = islice(walk([(0, value)], parts_of), MAX_PARTS)
+            if num_clients > 1 and any(is_computed(part) or has_buffers(part) for _, part in parts):
                 warnings.warn(
-                    f"A training step has created {name!r}, which holds computed numbers and which the clients of a "
+                    f"A training step has created {name!r}, which holds computed numbers or a buffer and which the clients of a "
                     "process share. If these come from a minibatch, all clients use one client's. Keep the numbers in "
                     "an attribute or a buffer, which is per client and saved, and build the object in every step.",
                     stacklevel=1,
@@ -77,11 +79,11 @@ class SharedCreations:
 
 
 def added_layers(module: nn.Module, earlier: Container[int], federated: Iterable[nn.Module]) -> dict[str, Any]:
-    """Steps may create layers without tensors, such as a loss on its first use. ``earlier`` has the others' ids."""
+    """Steps may create layers without state, such as a loss with class weights. ``earlier`` has the others' ids."""
     now = {id(part) for part in module.modules()}
     added = {name: part for name, part in module.named_modules() if id(part) not in earlier}
     is_removed = any(id(part) in earlier and id(part) not in now for part in federated)
-    if is_removed or any([*part.parameters(), *part.buffers()] for part in added.values()):
+    if is_removed or any(has_weights(x) or (has_buffers(x) and not isinstance(x, _Loss)) for x in added.values()):
         raise ValueError(
             f"A training step of {type(module).__name__} replaced a submodule, so the clients of a rank "
             "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
@@ -108,6 +110,10 @@ def switches_function(place: Place, old: Any) -> bool:
 
 def has_weights(value: Any) -> bool:
     return isinstance(value, nn.Parameter) or (isinstance(value, nn.Module) and any(True for _ in value.parameters()))
+
+
+def has_buffers(value: Any) -> bool:
+    return isinstance(value, nn.Module) and any(True for _ in value.buffers(recurse=False))
 
 
 def parts_of(_: int, value: Any) -> list[tuple[int, Any]]:
