@@ -21,7 +21,7 @@ def watch_world_size(trainer: Trainer, is_in_turn: Callable[[], bool], patches: 
     base = type(trainer)
 
     def applies() -> bool:
-        is_set_up = bool(trainer.optimizers)
+        is_set_up = bool(trainer.strategy.optimizers)
         return not is_set_up or is_in_turn() or trainer.lightning_module._current_fx_name in START_HOOKS
 
     def read(name: str, self: Trainer) -> Any:
