@@ -117,6 +117,23 @@ def test_a_client_that_is_sampled_later_can_remove_a_hook():
     assert not fit(WarmsUp, FedAvgStrategy(num_clients=8, cohort_size=2)).net[0]._forward_hooks
 
 
+@pytest.mark.parametrize("name", ["fedavg", "dfedsam", "fedrep"])
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_hook_that_removes_itself_gets_a_warning(name, is_removed, recwarn):
+    def make():
+        def initialize(layer, inputs):
+            if is_removed:
+                layer.weight.data /= inputs[0].std()
+                handle.remove()
+
+        module = Net()
+        handle = module.net[0].register_forward_pre_hook(initialize)
+        return module
+
+    fit(make, strategy(name))
+    assert any("removed a hook of 'net.0'" in str(each.message) for each in recwarn) == is_removed
+
+
 class GuardsByLoss(Net):
     @cached_property
     def penalty(self):

@@ -10,7 +10,8 @@ from typing import Any
 from torch import nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.module_state.shared_values import ATTACHED, Name, outside_values
+from lightning_fed.module_state.objects import is_ours
+from lightning_fed.module_state.shared_values import ATTACHED, TORCH_HOOKS, Name, outside_values
 
 STEPS, CHANGES = 3, 2  # the first step may only create a value, and a cache changes once
 
@@ -22,10 +23,12 @@ class SharedWrites:
         self._module, self._own, self._steps_left = module, own, STEPS if num_clients > 1 else 0
         self._before: dict[Name, Any] | None = None
         self._changes: Counter[Name] = Counter()
+        self._hooked: dict[int, str] = {}  # before the first joint step
 
     def begin_step(self) -> None:
         if self._steps_left and self._before is None:
             self._before = self._values()
+            self._hooked = hooked_layers(self._module) if self._steps_left == STEPS else {}
 
     def end_step(self) -> None:
         if self._before is None:
@@ -35,6 +38,12 @@ class SharedWrites:
         for name in (name for name, value in now.items() if before.get(name) != value):
             is_iterator = isinstance(before.get(name), list)  # a short cycle shows progress only in its first pass
             self._changes[name] += CHANGES if is_iterator else 1
+        if removed := self._hooked and self._hooked.keys() - hooked_layers(self._module).keys():
+            rank_zero_warn(
+                f"The first step has removed a hook of {self._hooked[min(removed)]!r}, which the clients of a process "
+                "share. If it runs once, as to initialize weights from data, it has run for the first client only. "
+                "Run that minibatch before the fit, or guard the code with a bool of the module."
+            )
         if names := [" ".join(name) for name, count in self._changes.items() if count >= CHANGES]:
             self._steps_left = 0
             rank_zero_warn(
@@ -48,3 +57,9 @@ class SharedWrites:
         with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
             return outside_values(self._module, self._own)
         return {}
+
+
+def hooked_layers(module: nn.Module) -> dict[int, str]:
+    """By the id of each of the user's hooks, the name of its layer."""
+    stores = ((name, getattr(layer, kind)) for name, layer in module.named_modules() for kind in TORCH_HOOKS)
+    return {key: name or type(module).__name__ for name, at in stores for key, hook in at.items() if not is_ours(hook)}
