@@ -315,7 +315,7 @@ def test_each_step_may_create_a_loss_with_class_weights(name):
 
 
 def test_class_weights_that_clients_share_get_a_warning():
-    with pytest.warns(UserWarning, match="has created 'criterion', which holds computed numbers or a buffer"):
+    with pytest.warns(UserWarning, match="has created 'criterion', which holds computed numbers or class weights"):
         fit(lambda: WeighsClasses("once"), FedAvgStrategy(num_clients=2))
 
 

@@ -71,9 +71,10 @@ class SharedCreations:
             parts = islice(walk([(0, value)], parts_of), MAX_PARTS)
             if num_clients > 1 and any(is_computed(part) or has_buffers(part) for _, part in parts):
                 warnings.warn(
-                    f"A training step has created {name!r}, which holds computed numbers or a buffer and which the clients of a "
-                    "process share. If these come from a minibatch, all clients use one client's. Keep the numbers in "
-                    "an attribute or a buffer, which is per client and saved, and build the object in every step.",
+                    f"A training step has created {name!r}, which holds computed numbers or class weights and which "
+                    "the clients of a process share. If these come from a minibatch, all clients use one client's. "
+                    "Keep the numbers in an attribute or a buffer, which is per client and saved, and build the object "
+                    "in every step.",
                     stacklevel=1,
                 )
 
