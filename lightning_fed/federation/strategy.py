@@ -382,7 +382,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
         if self.exchange.layout.num_hosts > 1 and self._connected_module.trainer.state.fn == TrainerFn.FITTING:
-            from lightning_fed.step_watchers.world_size import watch_world_size
+            from lightning_fed.federation.checks.world_size import watch_world_size
 
             watch_world_size(self._connected_module.trainer, self.fit.is_in_turn, self._until_teardown)
         for extension in self.federation.extensions:
