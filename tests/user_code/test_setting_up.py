@@ -203,10 +203,27 @@ def test_a_flag_is_saved_once_the_hook_beside_it_is_removed(num_clients, tmp_pat
     assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
 
 
-def test_a_checkpoint_warns_of_omitting_a_flag_if_a_handle_may_be_the_guard(tmp_path):
+def test_a_checkpoint_warns_of_a_flag_that_it_omits(tmp_path):
     module = fit(lambda: ScalesBesideHook(False), FedAvgStrategy(num_clients=2), max_epochs=1)
     with pytest.warns(UserWarning, match=r"and so resets \['is_scaled'\]"):
         module.trainer.save_checkpoint(tmp_path / "a.ckpt")
+
+
+@pytest.mark.filterwarnings("ignore:.*and so resets")
+def test_a_fit_that_resumes_within_an_epoch_installs_that_epochs_hook(tmp_path):
+    class Reinstalls(Hooked):
+        def install(self):
+            self.handle = self.net[0].register_forward_hook(lambda _, __, y: 0.5 * y)
+
+        def on_train_epoch_end(self):
+            self.handle.remove()
+            self.is_installed = False
+
+    def run(**settings):
+        return fit(lambda: Reinstalls("flag"), GossipStrategy(num_clients=2), **settings)
+
+    whole = run(callbacks=[SaveAfter(tmp_path / "a.ckpt", 6)])
+    assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
 
 
 UNSET = object()

@@ -22,7 +22,6 @@ class HookValues:
         self.handles: set[str] = set()
         self._hooks_of: dict[str, set[int]] = {}  # their ids, by the name of what was set with them
         self._may_be_state: set[str] = set()  # omitted, although they may record more than the installation
-        self._first_flags: dict[int, str] = {}  # by the id of their owner
 
     @property
     def omitted(self) -> set[str]:
@@ -30,28 +29,27 @@ class HookValues:
         return {name for name, ids in self._hooks_of.items() if not ids or self._hooks.has_any(ids)}
 
     def add(self, place: Place, is_captured: bool, hook_ids: set[int]) -> None:
-        is_flag = type(place.stored) is bool
-        if is_captured or is_flag or wraps_layer(place):
-            self._hooks_of[place.name] = hook_ids
-        else:
+        """A turn has changed a place for the first time, and has installed these hooks or replaced a method."""
+        if is_captured or type(place.stored) is bool:
+            is_only_guard = type(place.owner).__module__.startswith("transformers.") and not is_captured
+            self._may_be_state |= set() if is_only_guard else {place.name}
+        elif not wraps_layer(place):
             self.saved.add(place.name)
-        first = self._first_flags.setdefault(id(place.owner), place.name) if is_flag else place.name
-        if is_captured or first != place.name:
-            self._may_be_state |= {first, place.name}
+            return
+        self._hooks_of[place.name] = hook_ids
 
-    def end_step(self) -> set[str]:
-        """Returns :attr:`handles`. The step may have tested these, and not the flags that it has set."""
-        handles, self.handles = self.handles, set()
-        self._may_be_state |= {*self._first_flags.values()} if handles else set()
-        return handles
+    def after_change(self, place: Place) -> None:
+        """A flag that was reset may guard a new installation."""
+        if self._hooks_of.get(place.name):
+            self._hooks_of[place.name] = self._hooks_of[place.name] | self._hooks.new_in(place.owner)
 
     def warn(self) -> None:
         """A checkpoint is being saved; say once what a fit that resumes from it may get wrong."""
         problem = "A training step has installed a hook or replaced a method, which checkpoints cannot hold."
         if reset := sorted(name.removesuffix(CONTENTS) for name in self._may_be_state & self.omitted):
             rank_zero_warn(
-                f"{problem} A resumed fit installs it again, and so resets {reset}. If later steps depend on their "
-                "values, install it in __init__ instead."
+                f"{problem} A resumed fit installs it again, and so resets {reset}. If these do more than record "
+                "the installation, install it in __init__ instead."
             )
         elif self.saved and not self._hooks_of:
             rank_zero_warn(

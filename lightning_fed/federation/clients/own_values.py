@@ -100,10 +100,10 @@ class OwnValues(SavedValues):
 
             warn_of_skipped_setup(self, self._found_by)
         self._is_first_step &= not self._found_by
-        for name in (of_hooks := self._hook_values).end_step():
+        while (of_hooks := self._hook_values).handles:
             from lightning_fed.federation.clients.shared_guards import share_handles
 
-            share_handles(self, name, () if of_hooks.omitted else of_hooks.saved, self._num_clients)
+            share_handles(self, of_hooks.handles.pop(), () if of_hooks.omitted else of_hooks.saved, self._num_clients)
         if self.detector.creations:
             self.detector.creations.end_step(self._of, self._num_clients)
         for name, place in self.places.items():
@@ -124,6 +124,8 @@ class OwnValues(SavedValues):
         if had_turn and not place.is_registered:
             initial = self._begin[place.name] if is_contents and not place.in_plain_object else None
             self._results.end_turn(place.name, place.stored, initial)
+        if had_turn and type(value) is bool and value is not earlier:
+            self._hook_values.after_change(place)
         if is_contents and type(value) is dict:
             self._counters.update(counters_in(place.name, place.store, earlier or {}))
         return value if is_contents else detached(value, place.name)
