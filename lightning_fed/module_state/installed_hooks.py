@@ -83,8 +83,11 @@ class InstalledHooks:
         parts = {*map(id, chain(owner.modules(), owner.parameters()))} if new and isinstance(owner, nn.Module) else ()
         return {each.handle.id for each in new if not parts or id(each.target) in parts}
 
-    def has_any(self, ids: Container[int]) -> bool:
-        return any(each.handle.id in ids for each in self._in_place())
+    def are_unique(self, ids: Container[int]) -> bool:
+        """Whether any of these hooks is in place, and no other step has added its code to its target again."""
+        kinds = [(each.handle.id in ids, (id(each.store), each.code)) for each in self._in_place()]
+        these = {kind for is_given, kind in kinds if is_given}
+        return bool(these) and these.isdisjoint(kind for is_given, kind in kinds if not is_given)
 
     def link(self, get: Callable[[], Any]) -> bool:
         """Whether hooks have captured a part of a value that is now per client. They then get each client's own."""

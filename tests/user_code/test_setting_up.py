@@ -203,6 +203,21 @@ def test_a_flag_is_saved_once_the_hook_beside_it_is_removed(num_clients, tmp_pat
     assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
 
 
+@pytest.mark.parametrize("num_clients", [1, 2])
+def test_a_flag_is_saved_beside_a_hook_that_every_step_adds(num_clients, tmp_path):
+    class ClipsGradients(ScalesBesideHook):
+        def training_step(self, batch, batch_idx):
+            self.handle = "unused"
+            self.net[0].weight.register_hook(lambda gradient: gradient.clamp(-0.01, 0.01))
+            return super().training_step(batch, batch_idx)
+
+    def run(**settings):
+        return fit(lambda: ClipsGradients(False), FedAvgStrategy(num_clients=num_clients), **settings)
+
+    run(max_epochs=1).trainer.save_checkpoint(tmp_path / "a.ckpt")
+    assert_same(run(resume=tmp_path / "a.ckpt"), run(), 0)
+
+
 def test_a_checkpoint_warns_of_a_flag_that_it_omits(tmp_path):
     module = fit(lambda: ScalesBesideHook(False), FedAvgStrategy(num_clients=2), max_epochs=1)
     with pytest.warns(UserWarning, match=r"and so resets \['is_scaled'\]"):

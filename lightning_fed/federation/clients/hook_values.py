@@ -25,8 +25,8 @@ class HookValues:
 
     @property
     def omitted(self) -> set[str]:
-        """The names of replaced methods, flags and captured objects, unless their hooks have been removed."""
-        return {name for name, ids in self._hooks_of.items() if not ids or self._hooks.has_any(ids)}
+        """The names of replaced methods, flags and captured objects, unless their hooks were removed or repeated."""
+        return {name for name, ids in self._hooks_of.items() if not ids or self._hooks.are_unique(ids)}
 
     def add(self, place: Place, is_captured: bool, hook_ids: set[int]) -> None:
         """A turn has changed a place for the first time, and has installed these hooks or replaced a method."""
