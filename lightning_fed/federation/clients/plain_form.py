@@ -37,6 +37,7 @@ from lightning_fed.module_state.snapshot import LARGE_BYTES
 from lightning_fed.module_state.tensor_subclasses import detach, is_variable, plain_view, variable
 
 KIND = "kind of value"  # the key that marks an encoded value
+PLAIN = CONSTANTS - {object}  # a sentinel is saved as a reference
 FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set, deque, Counter)}  # of a defaultdict
 
 
@@ -61,7 +62,7 @@ def to_plain(value: Any, paths: Mapping[int, str], depth: int = 0) -> Any:
     """
     if value is ABSENT:
         return {KIND: "deleted", "of": None}
-    if type(value) in CONSTANTS - {object} or isinstance(value, (torch.dtype, torch.device, torch.Size)):
+    if type(value) in PLAIN or isinstance(value, (torch.dtype, torch.device, torch.Size)):
         return value
     if id(value) in paths:
         return {KIND: "reference", "of": paths[id(value)]}
