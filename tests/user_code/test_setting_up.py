@@ -447,6 +447,24 @@ def test_a_buffer_that_the_first_step_shapes_is_averaged(name, in_place):
     assert_same(fit(lambda: Centered(0, in_place), strategy(name)), fit(lambda: Centered(FEATURES), strategy(name)))
 
 
+def test_a_resumed_fit_computes_with_buffers_at_the_same_alignment(tmp_path):
+    class Records(Net):
+        def __init__(self):
+            super().__init__(norm=False)
+            self.register_buffer("odd", torch.zeros(1))
+            self.register_buffer("vector", torch.zeros(8))
+
+        def training_step(self, batch, batch_idx):
+            offsets.append(self.vector.data_ptr() % 16)
+            return super().training_step(batch, batch_idx)
+
+    offsets = []
+    fit(Records, GossipStrategy(num_clients=2), callbacks=[SaveAfter(tmp_path / "a.ckpt")])
+    whole, offsets = offsets, []
+    fit(Records, GossipStrategy(num_clients=2), resume=tmp_path / "a.ckpt")
+    assert offsets == whole[-len(offsets) :]
+
+
 def test_a_buffer_that_only_some_clients_have_shaped_is_per_client_with_a_warning():
     with pytest.warns(UserWarning, match="shape of the buffer 'center', so each client keeps its own"):
         fit(Centered, strategy("modest"))

@@ -66,7 +66,10 @@ class ModuleBuffers:
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
         self._shapes = [each.shape for each in self.tensors]
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
-        self._may_resize_in_place = any(not each.numel() or is_users(at.__module__) for at, _, each in self._slots)
+        is_new = shapes is None  # a resumed fit must round as the whole one, and a copy has another alignment
+        self._may_resize_in_place = any(
+            not each.numel() or (is_new and is_users(at.__module__)) for at, _, each in self._slots
+        )
 
     @property
     def names(self) -> list[str]:
