@@ -71,6 +71,7 @@ class CombinedValues:
         self._shown: dict[str, Any] = {}  # a copy of what hooks see in each place, to find what they write
         self._overwritten: dict[str, tuple[Any, list[Any]]] = {}  # since the last step: as shown, and as clients had it
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
+        self._axes: dict[str, set[tuple[str, int]]] = {}  # by integer, the tensors' axes whose size it has always had
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._unplaced = self._pending.copy()  # also after the start hooks
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
@@ -143,6 +144,7 @@ class CombinedValues:
         self._results.take(name, None)
         for values in (self.places, self._begin, self._of_all, self._shown, self._overwritten, *self._of.values()):
             values.pop(name, None)
+        self._axes.pop(name, None)
         self.detector.is_stale = True
 
     def follow(self, in_rows: Iterable[Tensor]) -> None:
@@ -191,7 +193,7 @@ class CombinedValues:
         return values[first:] + values[:first] or [begin]
 
     def _combined(self) -> list[str]:
-        """The places whose values are combined over clients: not those of an object like a replay buffer."""
+        """The places whose values are combined over clients: not those of a replay buffer, nor a cache's size."""
         values = defaultdict[int, list[Any]](list)
         for name, place in self.places.items():
             if place.in_plain_object:
@@ -199,7 +201,24 @@ class CombinedValues:
         buffers = {key for key, attributes in values.items() if is_buffer(attributes)}
         for name in (name for name, place in self.places.items() if id(place.owner) in buffers):
             self._results.exclude(name)
-        return [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
+        names = [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
+        sizes = self._cache_sizes()
+        return [name for name in names if name not in sizes]
+
+    def _note_sizes(self, own: dict[str, Any]) -> None:
+        for name, value in own.items():
+            if type(value) is int and self._axes.get(name, True) and not equal(value, self._initial(name)):
+                from lightning_fed.federation.clients.cache_sizes import axes_of_size
+
+                axes = axes_of_size(name, own, self.places, self.detector.common)
+                self._axes[name] = self._axes.get(name, axes) & axes
+
+    def _cache_sizes(self) -> set[str]:
+        """Beside another number, an integer may be the denominator of a mean over one minibatch."""
+        sizes = {name for name in self.places if self._axes.get(name)}
+        others = (name for name in self.places.keys() - sizes if any(self._all_numbers_in(name)))
+        counting = {id(self.places[name].owner) for name in others} if sizes else ()
+        return {name for name in sizes if id(self.places[name].owner) not in counting}
 
     def _numbers_in(self, name: str, value: Any) -> Iterator[tuple[str, Any, Any]]:
         return self._union.numbers_in(name, value, self._initial(name))
@@ -342,7 +361,9 @@ class CombinedValues:
             is_derived = any(hasattr(self.places[name].owner, f"{self.places[name].key}_{x}") for x in ("orig", "g"))
             names += [name.removesuffix(CONTENTS)] * (is_state and not is_derived and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
-        if names:
+        sizes = self._cache_sizes() if names else set()
+        caches = sizes | {key for name in sizes for key, _ in self._axes[name]}
+        if names := [name for name in names if name not in caches]:
             rank_zero_warn(
                 f"An evaluation step changes {', '.join(map(repr, names[:3]))}, as training steps do. Each client "
                 "keeps its own, so unlike in plain Lightning training goes on only from what the sanity check has "

@@ -85,6 +85,7 @@ class OwnValues(SavedValues):
         self._is_due |= not self.keeps
         if self.keeps and self.is_training and client is not None:
             self._find(client, had_turn)
+            self._note_sizes(self._of.get(client, {}))
         self.hooks.begin_pass(None, is_repeated=not self.keeps)
 
     def end_step(self) -> None:

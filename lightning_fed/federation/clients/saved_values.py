@@ -85,6 +85,7 @@ class SavedValues(CombinedValues):
                 saved = restored(state[INITIAL + name], self.detector.graph.nodes, host_mask(self._begin[name]), device)
                 if not equal(saved, self._initial(name)):  # else it keeps its aliases
                     self._begin[name] = saved
+        self._note_sizes(own)
         waiting = {name: value for name, value in state.items() if name not in own}
         if not self.is_training:
             self._pending[client], self._loaded[client] = (waiting, on_host, device), state

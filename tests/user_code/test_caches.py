@@ -1,0 +1,92 @@
+"""A layer that caches a table together with its length, as rotary embeddings and contrastive losses do."""
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from ranks import run_ranks
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+pytestmark = pytest.mark.filterwarnings("error:An evaluation step changes")
+
+
+class Positions(nn.Module):
+    def __init__(self, kind):
+        super().__init__()
+        self.kind, self.length, self.tables = kind, 0, {}
+
+    def forward(self, length):
+        if self.kind == "none" or (length != self.length if self.kind == "exact" else length > self.length):
+            self.length, table = length, torch.arange(length)[:, None].cos()
+            if self.kind == "buffer":
+                self.register_buffer("table", table, persistent=False)
+            else:
+                self.tables["cpu"] = table
+        table = self.table if self.kind == "buffer" else self.tables["cpu"]
+        return table if self.kind == "exact" else table[:length]
+
+
+class Sequences(LightningModule):
+    def __init__(self, kind):
+        super().__init__()
+        self.positions, self.net = Positions(kind), nn.Linear(2, 1)
+
+    def forward(self, batch):
+        return self.net(batch * self.positions(batch.shape[1])).square().mean()
+
+    def training_step(self, batch, batch_idx):
+        return self(batch)
+
+    def validation_step(self, batch, batch_idx):
+        self.log("loss", self(batch))
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def fit(kind, strategy=FedAvgStrategy, devices=1, resume=None, save=None):
+    """The validation loss, and the trained module's on a longer sequence. The clients' mean length is 8."""
+    torch.manual_seed(0)
+    module, data = Sequences(kind), ClientLoaders([DataLoader(torch.randn(4, n, 2), 2) for n in (4, 8, 8, 12)])
+    trainer = silent_trainer(strategy(), devices, max_epochs=2, num_sanity_val_steps=0)
+    trainer.fit(module, data, DataLoader(torch.ones(2, 8, 2), 1), ckpt_path=resume)
+    if save:
+        trainer.save_checkpoint(save)
+    return float(trainer.callback_metrics.get("loss", 0)), module(torch.ones(1, 16, 2)).item()
+
+
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
+@pytest.mark.parametrize("kind", ["grows", "exact", "buffer"])
+def test_the_length_comes_with_its_table(kind, strategy):
+    assert fit(kind, strategy) == fit("none", strategy)
+
+
+def test_it_does_in_a_resumed_fit_without_steps(tmp_path):
+    _, expected = fit("grows", save=tmp_path / "a.ckpt")
+    assert fit("grows", resume=tmp_path / "a.ckpt")[1] == expected
+
+
+@pytest.mark.integration
+def test_it_does_on_two_ranks():
+    assert run_ranks(2, fit, "grows", FedAvgStrategy, 2) == [pytest.approx(fit("none"))] * 2
+
+
+@pytest.mark.parametrize(("steps", "has_sum"), [(2, False), (1, True)])
+def test_a_count_that_equals_a_dimension_is_still_a_total(steps, has_sum):
+    class Counts(Sequences):
+        seen, total = 0, 0.0
+
+        def training_step(self, batch, batch_idx):
+            self.seen, self.last = self.seen + len(batch), batch
+            if has_sum:
+                self.total += batch.sum().item()
+            return self(batch)
+
+    module, data = Counts("none"), [DataLoader(torch.randn(3 * steps, 6, 2), 3) for _ in range(2)]
+    module.seen = 0
+    silent_trainer(FedAvgStrategy(), max_epochs=1).fit(module, ClientLoaders(data))
+    assert module.seen == 2 * 3 * steps
