@@ -383,6 +383,8 @@ class Trial(RankChecks):
             moves += ("Fine-tuning also changes",)
         if "uses_next_rate" in p and "foreign_scheduler" not in p:  # fine-tuning delays the epoch's update
             moves += ("on_train_batch_end runs before the scheduler's",)
+        if p.get("argument") == ["calibrate_every", "validation"]:
+            moves += ("CCVR calibrates the global model, but", "CCVR's calibrated head was changed")
         if any(text.startswith(moves) for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"

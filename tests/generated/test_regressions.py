@@ -937,6 +937,10 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"rewritten": "reloads_weights", "extra_state": True, "unequal": 32}, "instead of their own count", True),
         ({"rewritten": "reloads_weights", "extra_state": True}, "instead of their own count", False),
+        ({"strategy": "ccvr", "swa": True}, "a weight average replaces it", True),
+        ({"strategy": "ccvr", "averaging": "ema"}, "a weight average replaces it", True),
+        ({"strategy": "ccvr", "shrinks": True, "argument": ["calibrate_every", 1]}, "changed by a hook", True),
+        ({"strategy": "ccvr", "shrinks": True}, "CCVR", False),
         ({"strategy": "ditto", "shrinks": True}, "only Ditto's global model", True),
         ({"strategy": "ditto", "encoder": "unfrozen_later", "averaging": "ema"}, "only Ditto's global model", False),
         *(

@@ -7,11 +7,11 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_counts, check_counts_or, check_numbers
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.collapse.calibration import calibrate
+from lightning_fed.strategies.collapse.calibration_warnings import warn_of_uncalibrated_result, warn_of_written_head
 from lightning_fed.strategies.collapse.moments import MomentStrategy
 from lightning_fed.strategies.personalized.personalized import is_due
 
@@ -69,11 +69,11 @@ class CCVRStrategy(MomentStrategy):
         return model
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        warn_of_written_head((self.calibrated != self.x) & (self.calibrated_after == self.round), changed, model)
         super().overwrite(changed, model)
         self.calibrated = torch.where(changed, self.x, self.calibrated)
 
     @override
     def on_train_end(self) -> None:
         super().on_train_end()
-        if self.round and self.calibrated_after != self.round:
-            rank_zero_warn("The fit stopped early, so the head is not calibrated. Set calibrate_every='validation'.")
+        warn_of_uncalibrated_result(self._connected_module.trainer, self.round in (0, self.calibrated_after))
