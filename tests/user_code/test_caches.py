@@ -75,13 +75,14 @@ def test_it_does_on_two_ranks():
     assert run_ranks(2, fit, "grows", FedAvgStrategy, 2) == [pytest.approx(fit("none"))] * 2
 
 
-@pytest.mark.parametrize(("steps", "has_sum"), [(2, False), (1, True)])
-def test_a_count_that_equals_a_dimension_is_still_a_total(steps, has_sum):
+@pytest.mark.parametrize(("steps", "has_sum"), [(2, False), (1, False), (1, True)])
+@pytest.mark.parametrize("collects", [False, True])
+def test_a_count_that_equals_a_dimension_is_still_a_total(steps, has_sum, collects):
     class Counts(Sequences):
-        seen, total = 0, 0.0
+        seen, total, last = 0, 0.0, torch.zeros(0, 6, 2)
 
         def training_step(self, batch, batch_idx):
-            self.seen, self.last = self.seen + len(batch), batch
+            self.seen, self.last = self.seen + len(batch), torch.cat([self.last, batch]) if collects else batch
             if has_sum:
                 self.total += batch.sum().item()
             return self(batch)

@@ -72,6 +72,7 @@ class CombinedValues:
         self._overwritten: dict[str, tuple[Any, list[Any]]] = {}  # since the last step: as shown, and as clients had it
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._axes: dict[str, set[tuple[str, int]]] = {}  # by integer, the tensors' axes whose size it has always had
+        self._always_rises: dict[str, bool] = {}  # likewise; in every turn, as a count of collected samples does
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._unplaced = self._pending.copy()  # also after the start hooks
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
@@ -215,7 +216,7 @@ class CombinedValues:
 
     def _cache_sizes(self) -> set[str]:
         """Beside another number, an integer may be the denominator of a mean over one minibatch."""
-        sizes = {name for name in self.places if self._axes.get(name)}
+        sizes = {name for name in self.places if self._axes.get(name) and not self._always_rises.get(name)}
         others = (name for name in self.places.keys() - sizes if any(self._all_numbers_in(name)))
         counting = {id(self.places[name].owner) for name in others} if sizes else ()
         return {name for name in sizes if id(self.places[name].owner) not in counting}

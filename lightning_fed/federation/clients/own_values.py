@@ -125,6 +125,8 @@ class OwnValues(SavedValues):
         if had_turn and not place.is_registered:
             initial = self._begin[place.name] if is_contents and not place.in_plain_object else None
             self._results.end_turn(place.name, place.stored, initial)
+        if had_turn and type(value) is int and self._always_rises.get(place.name, True):
+            self._always_rises[place.name] = type(earlier) is not int or value > earlier
         if had_turn and type(value) is bool and value is not earlier:
             self._hook_values.after_change(place)
         if is_contents and type(value) is dict:
