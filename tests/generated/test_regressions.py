@@ -203,6 +203,10 @@ PROGRAMS = {
         "sites",
         {"strategy": "fedavg", "seed": 16, "cohort_size": 1, "resets_counter": True},
     ),
+    "synchronized BatchNorm on a last minibatch of one sample": (
+        "replicas",
+        {"strategy": "dfedsam", "clients": 5, "unequal": 57, "max_steps": 4, "batchnorm": True, "sync_batchnorm": True},
+    ),
     "CCVR's pass leaves no optimizer toggled": (
         "resume",
         {"strategy": "ccvr", "two_optimizers": "in_turn", "argument": ["calibrate_every", "validation"]},

@@ -10,6 +10,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
+from lightning_fed.federation.steps.single_samples import normalize
 
 
 def batch_norm_within_clients(fit: Fit, all_layers: bool, patches: Patches) -> None:
@@ -26,14 +27,15 @@ def batch_norm_within_clients(fit: Fit, all_layers: bool, patches: Patches) -> N
         part = fit.joint_step.local.part if layer.training and fit.has_joint_step else None
         if part is None or group is None:
             return plain(layer, input)
-        return synchronized(layer, input, sharding.pending_weight(fit.joint_step.local.passes.weight), group)
+        output = synchronized(layer, input, sharding.pending_weight(fit.joint_step.local.passes.weight), group)
+        return normalize(layer, plain, input) if output is None else output
 
     patches.set(nn.SyncBatchNorm, "forward", plain if group is None else forward)
     if all_layers and group is not None:
         patches.set(_BatchNorm, "forward", forward)
 
 
-def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.ProcessGroup) -> Tensor:
+def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.ProcessGroup) -> Tensor | None:
     """Normalize ``[batch, channels, ...]`` with the statistics of the whole group, and update the running ones.
 
     Args:
@@ -41,6 +43,9 @@ def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.Pr
         input: this rank's part of the minibatch.
         weight: by which this rank's gradients will be multiplied; 0 if its samples are padding.
         group: the ranks of the client.
+
+    Returns:
+        None if the whole group has only one value per channel, and so no variance.
     """
     layer._check_input_dim(input)
     x, shape = input.to(torch.promote_types(input.dtype, torch.float32)), (-1, *[1] * (input.dim() - 2))
@@ -48,6 +53,8 @@ def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.Pr
     sums = torch.stack([torch.ones_like(mean), mean, variance + mean.square()]) * (x.numel() // x.shape[1])
     count, total, squares = MeanOverReplicas.apply(sums * (1 / weight if weight else 0), weight, group)
     count = count.detach().round()
+    if x.numel() == x.shape[1] and count[0] == 1:
+        return None
     mean = total / count
     variance = (squares / count - mean.square()).clamp(min=0)
     if layer.track_running_stats:
