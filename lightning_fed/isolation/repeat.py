@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.data._utils.signal_handling import _remove_worker_pids
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 from lightning_fed._lightning import Trainer, isolate_rng
@@ -131,6 +132,9 @@ def leave_inherited_workers() -> None:
     def shut_down_own(iterator: Any) -> None:
         if not is_inherited(iterator):
             shut_down(iterator)
+        elif vars(iterator).get("_worker_pids_set"):  # torch knows it by its address, which a new one may get
+            iterator._worker_pids_set = False
+            _remove_worker_pids(id(iterator))
 
     patches = Patches()
     patches.set(DataLoader, "_iterator", property(get_iterator, set_iterator))

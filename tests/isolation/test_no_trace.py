@@ -19,6 +19,7 @@ from lightning.pytorch.loggers import CSVLogger, WandbLogger
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.callbacks import IsolationCheck
+from lightning_fed.isolation.repeat import leave_inherited_workers
 from lightning_fed.isolation.sandbox import run_forked
 
 
@@ -137,3 +138,16 @@ def test_open_files_shared_memory_and_sockets_are_untouched(in_tmp_path):
         near.send(b"y")
         assert (read.read(), both.read(), far.recv(2)) == (b"bcd", b"abcd", b"y")
     assert (shared.tolist(), mapped.tolist(), Path("log").read_bytes()) == ([1, 1], [0, 0], b"")
+
+
+@pytest.mark.integration
+def test_a_new_loader_may_get_the_address_of_an_inherited_one():
+    iterator = iter(torch.utils.data.DataLoader(range(3), num_workers=1))
+
+    def work(send):
+        leave_inherited_workers()
+        iterator.__del__()
+        torch._C._set_worker_pids(id(iterator), ())  # as a new iterator at this address would
+
+    assert run_forked(work, timeout=60).failure is None
+    assert [int(each) for each in iterator] == [0, 1, 2]
