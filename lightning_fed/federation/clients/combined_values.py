@@ -373,7 +373,8 @@ class CombinedValues:
 
     def saved_names(self) -> list[str]:
         """The places that mean the same in another process: neither results nor flags of hooks."""
-        return [name for name in self.places if name not in self._results and name not in self._hook_values.omitted]
+        omitted = self._hook_values.omitted
+        return [name for name in self.places if name not in self._results and name not in omitted]
 
     def to(self, device: torch.device) -> None:
         """Move all clients' buffers and frozen parameters. Like ``Module.to``, this leaves plain attributes alone."""

@@ -31,8 +31,8 @@ class HookValues:
     def add(self, place: Place, is_captured: bool, hook_ids: set[int]) -> None:
         """A turn has changed a place for the first time, and has installed these hooks or replaced a method."""
         if is_captured or type(place.stored) is bool:
-            is_only_guard = type(place.owner).__module__.startswith("transformers.") and not is_captured
-            self._may_be_state |= set() if is_only_guard else {place.name}
+            if is_captured or not type(place.owner).__module__.startswith("transformers."):  # whose flags only guard
+                self._may_be_state.add(place.name)
         elif not wraps_layer(place):
             self.saved.add(place.name)
             return

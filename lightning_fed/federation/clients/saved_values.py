@@ -48,7 +48,8 @@ class SavedValues(CombinedValues):
         if client == self._client and self.keeps:
             own = own | {name: place.get() for name, place in self.places.items() if name not in self._shown}
         own = {name: value for name, value in own.items() if value is not ABSENT or self._is_deleted(name)}
-        return {name: value for name, value in own.items() if name not in self._hook_values.omitted}
+        omitted = self._hook_values.omitted
+        return {name: value for name, value in own.items() if name not in omitted}
 
     def _is_deleted(self, name: str) -> bool:
         """Of an absent value. ``nn.Module`` also removes a placeholder when a layer is assigned to it."""
