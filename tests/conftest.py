@@ -25,6 +25,8 @@ pytest_plugins = ["tiers"]
 # Before any library reads them, and for the processes that tests start.
 os.environ["WANDB_MODE"] = "offline"
 os.environ["OMP_NUM_THREADS"] = "1"
+# No DNS queries. A TCPStore looks up the name of each peer, also on loopback, and one lost answer blocks it for 5 s.
+os.environ["RES_OPTIONS"] = "attempts:0"
 STARTUP = str(Path(__file__).parent / "startup")
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), STARTUP]))
 ENVIRONMENT = dict(os.environ)
