@@ -1,5 +1,6 @@
 """A layer that caches a table together with its length, as rotary embeddings and contrastive losses do."""
 
+import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
@@ -91,3 +92,37 @@ def test_a_count_that_equals_a_dimension_is_still_a_total(steps, has_sum, collec
     module.seen = 0
     silent_trainer(FedAvgStrategy(), max_epochs=1).fit(module, ClientLoaders(data))
     assert module.seen == 2 * 3 * steps
+
+
+def collect(kind, devices=1):
+    """The count after a fit in which each of two clients keeps its first minibatch of two."""
+    kept = {
+        "samples": lambda batch: batch,
+        "one-hot labels": lambda batch: nn.functional.one_hot(batch[:, 0, 0].long(), 4),
+        "array": lambda batch: batch.numpy(),
+        "complex": lambda batch: batch.to(torch.complex64),
+    }[kind]
+
+    class Collects(Sequences):
+        def training_step(self, batch, batch_idx):
+            if batch_idx % 2 == 0:
+                self.seen += len(batch)
+                self.kept = (np.concatenate if kind == "array" else torch.cat)([self.kept, kept(batch)])
+            return self(batch)
+
+    module, samples = Collects("none"), torch.zeros(2, 6, 5, 2)
+    samples[0, 2], samples[1, 2] = 1, 2  # only their third samples differ
+    module.seen, module.kept = 0, kept(samples[0][:0])
+    data = ClientLoaders([DataLoader(each, 3) for each in samples])
+    silent_trainer(FedAvgStrategy(), devices, max_epochs=1).fit(module, data)
+    return module.seen
+
+
+@pytest.mark.parametrize("kind", ["samples", "one-hot labels", "array", "complex"])
+def test_so_is_the_count_of_samples_that_only_some_steps_collect(kind):
+    assert collect(kind) == 6
+
+
+@pytest.mark.integration
+def test_so_it_is_with_one_client_per_rank():
+    assert run_ranks(2, collect, "samples", 2) == [6, 6]

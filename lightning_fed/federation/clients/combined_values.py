@@ -24,7 +24,7 @@ from lightning_fed.federation.clients.reset_numbers import ResetNumbers, warn_of
 from lightning_fed.federation.clients.results import Results
 from lightning_fed.federation.clients.shared_writes import SharedWrites
 from lightning_fed.federation.clients.united_values import Union, as_numbers
-from lightning_fed.federation.clients.values import ABSENT, atoms_of, copied, entries_of, equal, is_buffer
+from lightning_fed.federation.clients.values import ABSENT, CHECKSUM, atoms_of, copied, entries_of, equal, is_buffer
 from lightning_fed.federation.clients.weight_copies import WeightCopies
 from lightning_fed.module_state.installed_hooks import InstalledHooks
 from lightning_fed.module_state.tensor_subclasses import is_variable
@@ -73,6 +73,7 @@ class CombinedValues:
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._axes: dict[str, set[tuple[str, int]]] = {}  # by integer, the tensors' axes whose size it has always had
         self._always_rises: dict[str, bool] = {}  # likewise; in every turn, as a count of collected samples does
+        self._sizes: set[str] = set()  # the integers that all ranks took for a cache's size when they last combined
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._unplaced = self._pending.copy()  # also after the start hooks
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
@@ -194,7 +195,7 @@ class CombinedValues:
         return values[first:] + values[:first] or [begin]
 
     def _combined(self) -> list[str]:
-        """The places whose values are combined over clients: not those of a replay buffer, nor a cache's size."""
+        """The places whose values are combined over clients: not those of a replay buffer."""
         values = defaultdict[int, list[Any]](list)
         for name, place in self.places.items():
             if place.in_plain_object:
@@ -202,9 +203,7 @@ class CombinedValues:
         buffers = {key for key, attributes in values.items() if is_buffer(attributes)}
         for name in (name for name, place in self.places.items() if id(place.owner) in buffers):
             self._results.exclude(name)
-        names = [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
-        sizes = self._cache_sizes()
-        return [name for name in names if name not in sizes]
+        return [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
 
     def _note_sizes(self, own: dict[str, Any]) -> None:
         for name, value in own.items():
@@ -214,7 +213,7 @@ class CombinedValues:
                 axes = axes_of_size(name, own, self.places, self.detector.common)
                 self._axes[name] = self._axes.get(name, axes) & axes
 
-    def _cache_sizes(self) -> set[str]:
+    def _possible_sizes(self) -> set[str]:
         """Beside another number, an integer may be the denominator of a mean over one minibatch."""
         sizes = {name for name in self.places if self._axes.get(name) and not self._always_rises.get(name)}
         others = (name for name in self.places.keys() - sizes if any(self._all_numbers_in(name)))
@@ -233,12 +232,24 @@ class CombinedValues:
         return (each for own in self._all_of(name) for each in self._numbers_in(name, own))
 
     def numbers(self) -> dict[str, list[float]]:
-        """By path, the numbers that the clients of this rank have."""
+        """By path, the numbers that the clients of this rank have, and the checksums of what may be caches."""
         found = [each for name in self._combined() for each in self._all_numbers_in(name)]
         numbers = defaultdict[str, list[float]](list)
         for (path, _, _), number in zip(found, as_numbers([value for _, value, _ in found])):
             numbers[path].append(number)
-        return dict(numbers)
+        if not any(self._axes.values()):
+            return dict(numbers)
+        from lightning_fed.federation.clients.cache_sizes import checksums
+
+        return numbers | checksums(self._axes, self._possible_sizes(), self._of.values(), self.detector.common)
+
+    @staticmethod
+    def _without_sizes(numbers: dict[str, list[float]]) -> tuple[dict[str, list[float]], set[str]]:
+        if not any(path.startswith(CHECKSUM) for path in numbers):
+            return numbers, set()
+        from lightning_fed.federation.clients.cache_sizes import without_sizes
+
+        return without_sizes(numbers)
 
     def flags(self) -> dict[str, Any]:
         """The first client's of each that some client of this rank has changed."""
@@ -253,6 +264,7 @@ class CombinedValues:
             numbers: the :meth:`numbers` of all ranks.
             flags: likewise the :meth:`flags`, so that a rank whose clients were idle shows them too.
         """
+        numbers, self._sizes = self._without_sizes(numbers)
         self._shown, self._overwritten, self._numbers = {}, {}, numbers
         counts = (path for path, each in numbers.items() if path.startswith(PREFIX) and {*map(type, each)} == {int})
         numbers = numbers | {path: [round(fmean(numbers[path]))] for path in counts}  # a callback may index by one
@@ -331,8 +343,9 @@ class CombinedValues:
     def add_up(self) -> None:
         """The fit is over: turn integers into totals, but keep the mean in a callback, whose schedule may continue."""
         self.take_written()
-        numbers = self.numbers() | self._numbers
-        for name in self._combined():
+        numbers, sizes = self._without_sizes(self.numbers())  # a resumed fit without steps has combined nothing
+        numbers, sizes = numbers | self._numbers, (sizes - self._numbers.keys()) | self._sizes
+        for name in (name for name in self._combined() if name not in sizes):
             totals = {}
             for path, _, begin in self._all_numbers_in(name):
                 begin = 0 if begin is ABSENT and path in self._counters else begin
@@ -362,8 +375,7 @@ class CombinedValues:
             is_derived = any(hasattr(self.places[name].owner, f"{self.places[name].key}_{x}") for x in ("orig", "g"))
             names += [name.removesuffix(CONTENTS)] * (is_state and not is_derived and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
-        sizes = self._cache_sizes() if names else set()
-        caches = sizes | {key for name in sizes for key, _ in self._axes[name]}
+        caches = self._sizes | {key for name in self._sizes for key, _ in self._axes.get(name, ())}
         if names := [name for name in names if name not in caches]:
             rank_zero_warn(
                 f"An evaluation step changes {', '.join(map(repr, names[:3]))}, as training steps do. Each client "

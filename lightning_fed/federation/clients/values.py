@@ -40,6 +40,7 @@ MAPPINGS = {dict, OrderedDict}
 DICTIONARIES = {*MAPPINGS, defaultdict, Counter}
 SEQUENCES = {tuple, deque, list, set}
 SHORT = 64  # entries of a container
+CHECKSUM = "\0"  # begins and divides the path of a cache's checksum; see cache_sizes.py
 SMALL_BYTES = 2**14  # of a tensor or an array that is quickest to compare directly
 
 
