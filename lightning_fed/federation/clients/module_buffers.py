@@ -30,7 +30,7 @@ class ModuleBuffers:
         module: the user's.
         floating: the float buffers, or else the int64 ones.
         left_out: submodules whose buffers are not wanted.
-        shapes: by name, the shapes of buffers at the start of the fit that is resumed.
+        shapes: by name, the shapes of buffers at the start of the fit that is resumed. Later ones stay outside.
         replaced: its :meth:`replaced` buffers, whose columns stay unused too.
     """
 
@@ -49,8 +49,10 @@ class ModuleBuffers:
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
+        is_known = shapes is not None and shapes.keys() <= {*first_paths.values()}  # else some were renamed
+        late = {key for key, path in first_paths.items() if is_known and path not in (shapes or ())}
         for owner in (owner for owner in module.modules() if owner not in left_out):
-            for name, buffer in owner.named_buffers(recurse=False):
+            for name, buffer in (each for each in owner.named_buffers(recurse=False) if id(each[1]) not in late):
                 is_of_kind = buffer.is_floating_point() if floating else buffer.dtype == torch.int64
                 is_dense = buffer.layout == torch.strided  # no graph's adjacency
                 if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set and buffer not in weights:
