@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
@@ -214,6 +215,25 @@ def load_on_rank_zero() -> Any:
 def test_weights_that_rank_zero_has_loaded_are_everybodys() -> None:
     for found in run_ranks(2, load_on_rank_zero):
         assert set(found) == {0.25}
+
+
+def load_on_rank_one() -> Any:
+    def load(trainer: pl.Trainer, module: pl.LightningModule) -> None:
+        if trainer.global_rank == 1:
+            nn.utils.vector_to_parameters(torch.full_like(vector(module), 0.25), module.parameters())
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        callbacks = [LambdaCallback(on_train_epoch_end=load)]
+        module = fit(FedAvgStrategy(num_clients=N), seeded(Still), callbacks=callbacks, devices=2)
+    return vector(module).tolist(), any("all clients get those of rank 0" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+def test_a_write_that_changes_only_another_ranks_weights_is_dropped_with_a_warning() -> None:
+    (weights, has_warned), (_, other_has_warned) = run_ranks(2, load_on_rank_one)
+    assert weights == pytest.approx(vector(seeded(Still)).tolist())
+    assert other_has_warned and not has_warned
 
 
 # --------------------------------------------------------------------------------------------------- between rounds

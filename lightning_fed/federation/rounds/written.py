@@ -11,7 +11,6 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from lightning_fed.federation.clients.values import equal_tensors
 from lightning_fed.federation.federation import Federation
 
 
@@ -24,7 +23,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         begin: sets up the algorithm anew, from the bank's consensus model.
 
     Raises:
-        ValueError: if other ranks than the first have written, or the algorithm cannot take over what was.
+        ValueError: if the algorithm cannot take over what was written.
     """
     bank, exchange = federation.bank, federation.exchange
     if not federation.consensus.is_shown:
@@ -43,13 +42,6 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         vectors = federation.consensus.exchanged_part(bank.consensus)  # a site may write the rest by itself
         follows_first = len(vectors) > 1 and bank.buffers.width > 0
         firsts = [exchange.broadcast(vector).to(vector) for vector in vectors]  # those of rank 0, as under DDP
-        if not (is_first or any(is_written[: federation.sharding.size])):
-            differ = federation.ranks.gather_plain(not all(map(equal_tensors, vectors, firsts)))
-            if any(differ):
-                raise ValueError(
-                    f"The module's weights were written between two rounds on rank {differ.index(True)}, but not on "
-                    "rank 0. Write the same weights on every rank."
-                )
         for vector, first in zip(vectors, firsts):
             if has_written and not torch.allclose(vector, first, 1e-4, 1e-6, equal_nan=True):
                 warnings.warn(
