@@ -181,3 +181,26 @@ def test_a_total_in_the_extra_state_gets_a_warning(clients, recwarn):
     silent_trainer(FedAvgStrategy(), max_epochs=1).fit(module := Counts(), ClientLoaders([loader] * clients))
     assert module.state_dict()["_extra_state"] == 4 * clients
     assert any("get_extra_state may save it" in str(each.message) for each in recwarn) == (clients > 1)
+
+
+@pytest.mark.parametrize(
+    ("update", "clients", "warns"),
+    [
+        (lambda n, batch, index: batch[0].shape[1], 3, True),
+        (lambda n, batch, index: 2 if index > 1 else n, 3, True),
+        (lambda n, batch, index: batch[0].shape[1], 1, False),
+        (lambda n, batch, index: n + len(batch[0]), 3, False),
+        (lambda n, batch, index: n + int(batch[1].sum()), 3, False),
+    ],
+    ids=["size", "phase", "one client", "samples", "positives"],
+)
+def test_a_total_of_what_steps_may_have_assigned_gets_a_warning(update, clients, warns, recwarn):
+    class Assigns(Net):
+        n = 0
+
+        def on_train_batch_start(self, batch, batch_idx):
+            self.n = update(self.n, batch, batch_idx)
+
+    data = [TensorDataset(torch.randn(16, FEATURES), (torch.arange(16) <= client).long()) for client in range(clients)]
+    silent_trainer(FedAvgStrategy(), max_epochs=1).fit(Assigns(), ClientLoaders([DataLoader(each, 4) for each in data]))
+    assert any("integers are added up like counts" in str(each.message) for each in recwarn) == warns

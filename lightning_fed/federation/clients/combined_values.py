@@ -352,12 +352,11 @@ class CombinedValues:
                 if path not in totals and {type(begin), *map(type, numbers[path])} == {int}:
                     total = begin + sum(number - begin for number in numbers[path])
                     totals[path] = [round(fmean(numbers[path])) if name.startswith(OUTSIDE) else total]
-                    saves = getattr(type(self.places[name].owner), "get_extra_state", None)
-                    if saves not in (None, nn.Module.get_extra_state) and totals[path] != [round(fmean(numbers[path]))]:
-                        rank_zero_warn(
-                            f"After the fit, {name!r} is the total over all clients. get_extra_state may save it, and "
-                            "each client of a new fit starts from it. Count steps in an integer buffer instead."
-                        )
+                    if totals[path] != [round(fmean(numbers[path]))]:
+                        from lightning_fed.federation.clients.totals import warn_of_total
+
+                        may_be_assigned = self._always_rises.get(path) is False and len({*numbers[path]}) == 1
+                        warn_of_total(self.places[name], total, numbers[path][0] if may_be_assigned else None)
             if totals:
                 self._of_all[name] = self._union.of(name, [self._of_all.get(name, self._all_of(name)[0])], totals)
                 self.places[name].put(self._with_results(name, self._of_all[name]))
