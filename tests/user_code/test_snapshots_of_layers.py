@@ -2,7 +2,6 @@
 
 import copy
 from collections import deque
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +13,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy, FedPerStrategy
+from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
 
 DATA = torch.randn(2, 4, 2, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -96,38 +95,3 @@ def test_a_callback_that_saves_the_average_stores_no_dummy_weights(tmp_path):
 
     fit(Student(AveragedModel), FedAvgStrategy(), callbacks=[Saves()])
     assert sorted(file.name for file in tmp_path.iterdir()) == ["4.pt", "8.pt"]
-
-
-class Distills(Student):
-    """Each epoch leaves a teacher with BatchNorm, whose buffers the module lacked at the start of the fit."""
-
-    def __init__(self):
-        super().__init__(lambda net: None)
-        self.net = nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1)).double()
-
-    def on_train_epoch_end(self):
-        self.kept = copy.deepcopy(self.net).requires_grad_(False).eval()
-
-    def on_load_checkpoint(self, checkpoint):
-        self.on_train_epoch_end()
-
-    def validation_step(self, x):
-        self.log("loss", (self.net(x) + 2 * self.kept(x)).mean())
-
-
-def distill(make, epochs, path=None):
-    module, data = Distills(), ClientLoaders([DataLoader(each, 2) for each in DATA])
-    trainer = silent_trainer(make(), max_epochs=epochs, precision="64-true")
-    trainer.fit(module, data, ckpt_path=path)
-    return trainer, module, data
-
-
-@pytest.mark.parametrize("make", [FedAvgStrategy, FedPerStrategy, partial(DFedSAMStrategy, evaluate="clients")])
-def test_a_checkpoint_with_a_later_teachers_buffers_is_evaluated_and_resumed(make, tmp_path):
-    trainer, module, data = distill(make, 2)
-    trainer.save_checkpoint(path := tmp_path / "a.ckpt")
-    expected = trainer.validate(module, data, verbose=False)
-    assert trainer.validate(module, data, path, verbose=False) == expected
-    assert silent_trainer(make(), precision="64-true").validate(Distills(), data, path, verbose=False) == expected
-    resumed, whole = distill(make, 4, path)[1], distill(make, 4)[1]
-    torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)

@@ -245,9 +245,9 @@ class FederationCheckpoint:
 
     @property
     def buffers(self) -> dict[str, Any]:
-        """The shapes that the buffers have in the saved rows, by name, and those whose values there are outdated."""
-        shapes = {name: shape for kind in ("buffers", "counters") for name, shape in self.header["layers"][kind]}
-        return {"buffer_shapes": shapes, "replaced_buffers": self.header.get("replaced_buffers", ())}
+        """The paths and shapes of the buffers in the saved rows, and those whose values there are outdated."""
+        saved = [self.header["layers"][kind] for kind in ("buffers", "counters")]
+        return {"saved_buffers": saved, "replaced_buffers": self.header.get("replaced_buffers", ())}
 
     @property
     def shapes(self) -> list[list[int]]:

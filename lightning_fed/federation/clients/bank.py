@@ -46,7 +46,7 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
         probes: submodules that the clients share, because a callback trains them.
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
-        buffer_shapes: of the fit that is resumed; see :class:`ModuleBuffers`.
+        saved_buffers: the float and the integer ones of the fit that is resumed; see :class:`ModuleBuffers`.
         replaced_buffers: likewise.
 
     Attributes:
@@ -76,7 +76,7 @@ class ClientBank:
         *,
         probes: Sequence[nn.Module] = (),
         sharding: Unsharded | None = None,
-        buffer_shapes: Mapping[str, Sequence[int]] | None = None,
+        saved_buffers: Sequence[Sequence[tuple[str, Sequence[int]]] | None] = (None, None),
         replaced_buffers: Sequence[str] = (),
     ) -> None:
         self.module = module
@@ -88,8 +88,8 @@ class ClientBank:
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
         self._kinds = [
-            ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes, replaced=replaced_buffers)
-            for kind in (True, False)
+            ModuleBuffers(module, kind, left_out=shared, saved=saved, replaced=replaced_buffers)
+            for kind, saved in zip((True, False), saved_buffers)
         ]
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter, deque
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 import torch
@@ -30,7 +30,7 @@ class ModuleBuffers:
         module: the user's.
         floating: the float buffers, or else the int64 ones.
         left_out: submodules whose buffers are not wanted.
-        shapes: by name, the shapes of buffers at the start of the fit that is resumed. Later ones stay outside.
+        saved: the paths and shapes of those in the rows of a fit that is resumed.
         replaced: its :meth:`replaced` buffers, whose columns stay unused too.
     """
 
@@ -40,7 +40,7 @@ class ModuleBuffers:
         floating: bool,
         *,
         left_out: Sequence[nn.Module] = (),
-        shapes: Mapping[str, Sequence[int]] | None = None,
+        saved: Sequence[tuple[str, Sequence[int]]] | None = None,
         replaced: Container[str] = (),
     ) -> None:
         self._module, self._layers = module, {*module.modules()}
@@ -49,26 +49,23 @@ class ModuleBuffers:
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
-        is_known = shapes is not None and shapes.keys() <= {*first_paths.values()}  # else some were renamed
-        late = {key for key, path in first_paths.items() if is_known and path not in (shapes or ())}
         for owner in (owner for owner in module.modules() if owner not in left_out):
-            for name, buffer in (each for each in owner.named_buffers(recurse=False) if id(each[1]) not in late):
+            for name, buffer in owner.named_buffers(recurse=False):
                 is_of_kind = buffer.is_floating_point() if floating else buffer.dtype == torch.int64
                 is_dense = buffer.layout == torch.strided  # no graph's adjacency
                 if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set and buffer not in weights:
                     self.paths.append(first_paths[id(buffer)])
-                    holder, shape = owner, torch.Size((shapes or {}).get(self.paths[-1], buffer.shape))
-                    if self.paths[-1] in replaced:
-                        buffer = buffer.clone() if shape == buffer.shape else buffer.new_zeros(shape)
-                        (holder := nn.Module()).register_buffer(name, buffer)
-                    elif shape != buffer.shape:
-                        self._resized[len(self._slots)], buffer = mark(buffer), buffer.new_zeros(shape)
-                    self._slots.append((holder, name, buffer))
+                    self._slots.append((owner, name, buffer))
+        if saved is not None:
+            from lightning_fed.federation.clients.saved_buffers import as_saved
+
+            present = [*zip(self.paths, self._slots)]
+            self.paths, self._slots, self._resized = as_saved(module, floating, present, saved, replaced)
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
         self._shapes = [each.shape for each in self.tensors]
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
-        is_new = shapes is None  # a resumed fit must round as the whole one, and a copy has another alignment
+        is_new = saved is None  # a resumed fit must round as the whole one, and a copy has another alignment
         self._may_resize_in_place = any(
             not each.numel() or (is_new and is_users(at.__module__)) for at, _, each in self._slots
         )
@@ -82,11 +79,12 @@ class ModuleBuffers:
         return [buffer for _, _, buffer in self._slots]
 
     def replaced(self, trained: set[Any]) -> list[str]:
-        """The paths of those whose layers have left the module. One with ``trained`` parameters is going to return."""
+        """The paths of those that have left the module. A layer with ``trained`` parameters is going to return."""
         parts = {*self._module.modules()}
         for layer in self._layers - parts:
             parts.update(() if trained.isdisjoint(layer.parameters()) else layer.modules())
-        return [path for path, (owner, _, _) in zip(self.paths, self._slots) if owner not in parts]
+        slots = zip(self.paths, self._slots)
+        return [path for path, (owner, name, _) in slots if owner not in parts or name not in owner._buffers]
 
     def protect_first_step(self) -> None:
         """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""
@@ -121,13 +119,13 @@ class ModuleBuffers:
         while self._views:
             number, view = self._views.popitem()
             owner, name, buffer = self._slots[number]
-            if owner._buffers[name] is buffer and buffer.shape != view.shape:
+            if owner._buffers.get(name) is buffer and buffer.shape != view.shape:
                 owner._buffers[name] = buffer.detach()
             buffer.data = view.copy_(buffer) if buffer.shape == view.shape else view
         for number, (owner, name, buffer) in enumerate(self._slots):
             if may_keep and buffer.shape != self._shapes[number]:
                 replace_resized(owner, name, buffer, self._shapes[number])
-            current = owner._buffers[name]
+            current = owner._buffers.get(name)
             if current is buffer or current is None or self.paths[number] in per_client:
                 continue
             if number not in self._resized and fits(current, buffer, self.paths[number]):

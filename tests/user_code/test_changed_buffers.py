@@ -1,0 +1,91 @@
+"""Epoch hooks add and remove buffers, and ``on_load_checkpoint`` does the same so that the state dict fits."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy, FedPerStrategy
+from lightning_fed.data import ClientLoaders
+
+DATA = torch.randn(2, 6, 2, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+
+def add_teacher(module):
+    module.teacher = copy.deepcopy(module.norm).eval()
+
+
+def remove_layer(module):
+    module.extra = None
+
+
+def swap_layers(module):
+    """The module keeps as many buffers, of the same shapes."""
+    if module.teacher is None:
+        add_teacher(module)
+        remove_layer(module)
+
+
+def clear_buffer(module):
+    module.center = None
+
+
+def delete_buffer(module):
+    if hasattr(module, "scale"):
+        del module.scale
+
+
+class Changes(LightningModule):
+    def __init__(self, change):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body, self.head, self.change, self.teacher = nn.Linear(2, 2), nn.Linear(2, 1), change, None
+        self.norm, self.extra = nn.BatchNorm1d(2, affine=False), nn.BatchNorm1d(2, affine=False, momentum=0.5)
+        self.register_buffer("center", torch.zeros(2))
+        self.register_buffer("scale", torch.full([3], 2.0))
+
+    def forward(self, x):
+        if self.training:
+            self.center = x.mean(dim=0) + (0 if self.center is None else self.center / 2)
+        x = self.body(x if self.center is None else x - self.center)
+        features = sum(layer(x) for layer in (self.norm, self.extra, self.teacher and self.teacher.eval()) if layer)
+        return (self.head(features.tanh()) * getattr(self, "scale", 1) - 1).square().mean()
+
+    def training_step(self, x):
+        return self(x)
+
+    def validation_step(self, x):
+        self.log("loss", self(x))
+
+    def on_train_epoch_end(self):
+        self.change(self)
+
+    def on_load_checkpoint(self, checkpoint):
+        self.change(self)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+@pytest.mark.parametrize("change", [add_teacher, remove_layer, swap_layers, clear_buffer, delete_buffer])
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, FedPerStrategy, partial(DFedSAMStrategy, evaluate="clients")])
+def test_the_checkpoint_is_evaluated_and_resumed_like_its_fit(change, strategy, tmp_path):
+    data = ClientLoaders([DataLoader(each, 3) for each in DATA])
+
+    def fit(epochs, path=None):
+        trainer = silent_trainer(strategy(), max_epochs=epochs, precision="64-true")
+        trainer.fit(module := Changes(change).double(), data, ckpt_path=path)
+        return trainer, module
+
+    trainer, module = fit(2)
+    trainer.save_checkpoint(path := tmp_path / "a.ckpt")
+    expected = trainer.validate(module, data, verbose=False)
+    assert trainer.validate(module, data, path, verbose=False) == expected
+    other = silent_trainer(strategy(), precision="64-true")
+    assert other.validate(Changes(change).double(), data, path, verbose=False) == expected
+    torch.testing.assert_close(fit(4, path)[1].state_dict(), fit(4)[1].state_dict(), rtol=0, atol=0)
