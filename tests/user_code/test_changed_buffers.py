@@ -7,6 +7,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelPruning
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -40,6 +41,17 @@ def delete_buffer(module):
         del module.scale
 
 
+def make_fractional(module):
+    module.counts = torch.full([2], 1.5 + module.current_epoch / 2, dtype=torch.float64)
+
+
+def resize_and_back(module):
+    module.scale = torch.full([3 + (module.current_epoch == 0)], 1 / (1 + module.current_epoch), dtype=torch.float64)
+
+
+CHANGES = [add_teacher, remove_layer, swap_layers, clear_buffer, delete_buffer, make_fractional, resize_and_back]
+
+
 class Changes(LightningModule):
     def __init__(self, change):
         super().__init__()
@@ -48,13 +60,14 @@ class Changes(LightningModule):
         self.norm, self.extra = nn.BatchNorm1d(2, affine=False), nn.BatchNorm1d(2, affine=False, momentum=0.5)
         self.register_buffer("center", torch.zeros(2))
         self.register_buffer("scale", torch.full([3], 2.0))
+        self.register_buffer("counts", torch.ones(2, dtype=torch.int64))
 
     def forward(self, x):
         if self.training:
             self.center = x.mean(dim=0) + (0 if self.center is None else self.center / 2)
         x = self.body(x if self.center is None else x - self.center)
         features = sum(layer(x) for layer in (self.norm, self.extra, self.teacher and self.teacher.eval()) if layer)
-        return (self.head(features.tanh()) * getattr(self, "scale", 1) - 1).square().mean()
+        return (self.head(features.tanh()) * getattr(self, "scale", 1) - self.counts[0]).square().mean()
 
     def training_step(self, x):
         return self(x)
@@ -67,12 +80,14 @@ class Changes(LightningModule):
 
     def on_load_checkpoint(self, checkpoint):
         self.change(self)
+        if self.change is resize_and_back:
+            self.scale = torch.empty_like(checkpoint["state_dict"]["scale"])
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 
-@pytest.mark.parametrize("change", [add_teacher, remove_layer, swap_layers, clear_buffer, delete_buffer])
+@pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("strategy", [FedAvgStrategy, FedPerStrategy, partial(DFedSAMStrategy, evaluate="clients")])
 def test_the_checkpoint_is_evaluated_and_resumed_like_its_fit(change, strategy, tmp_path):
     data = ClientLoaders([DataLoader(each, 3) for each in DATA])
@@ -89,3 +104,15 @@ def test_the_checkpoint_is_evaluated_and_resumed_like_its_fit(change, strategy, 
     other = silent_trainer(strategy(), precision="64-true")
     assert other.validate(Changes(change).double(), data, path, verbose=False) == expected
     torch.testing.assert_close(fit(4, path)[1].state_dict(), fit(4)[1].state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("strategy", [FedPerStrategy, partial(DFedSAMStrategy, evaluate="clients")])
+def test_clients_are_evaluated_with_a_module_whose_parameters_pruning_has_reordered(strategy, tmp_path):
+    module, data = Changes(lambda _: None).double(), ClientLoaders([DataLoader(each, 3) for each in DATA])
+    pruning = ModelPruning("l1_unstructured", parameter_names=["weight"], use_lottery_ticket_hypothesis=False)
+    trainer = silent_trainer(strategy(), max_epochs=2, precision="64-true", callbacks=[pruning])
+    trainer.fit(module, data)
+    trainer.save_checkpoint(path := tmp_path / "a.ckpt")
+    assert [name for name, _ in module.body.named_parameters()] == ["bias", "weight"]
+    expected = silent_trainer(strategy(), precision="64-true").validate(Changes(lambda _: None).double(), data, path)
+    assert trainer.validate(module, data, path) == expected

@@ -243,11 +243,13 @@ class FederationCheckpoint:
         require_equal(implied | self.header["settings"], settings, str(self.path))
         require_directory(self.directory, self.path, self.header)
 
-    @property
-    def buffers(self) -> dict[str, Any]:
-        """The paths and shapes of the buffers in the saved rows, and those whose values there are outdated."""
-        saved = [self.header["layers"][kind] for kind in ("buffers", "counters")]
-        return {"saved_buffers": saved, "replaced_buffers": self.header.get("replaced_buffers", ())}
+    def columns(self, fitting: bool) -> dict[str, Any]:
+        """The arguments that give a ``ClientBank`` the saved columns. Optimizers need the module's order to match."""
+        return {
+            "saved_buffers": [self.header["layers"][kind] for kind in ("buffers", "counters")],
+            "replaced_buffers": self.header.get("replaced_buffers", ()),
+            "saved_order": [] if fitting else [name for name, _ in self.header["layers"]["rows"]],
+        }
 
     @property
     def shapes(self) -> list[list[int]]:

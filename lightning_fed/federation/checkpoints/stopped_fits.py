@@ -116,7 +116,8 @@ def copy_last_step(
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
                 files = contents_of(federation, running.saved(), {}, disk)
-            header["replaced_buffers"] = replaced = bank.replaced_buffers()  # the epoch's hooks may replace more
+            header["replaced_buffers"] = bank.replaced_buffers()  # the epoch's hooks may replace more
+            replaced = bank.replaced_buffers(or_resized=False)  # on_load_checkpoint may expect the final size
             buffers = {key: each.to("cpu", copy=True) for key, each in bank.module.named_buffers() if key in replaced}
             entries = trainer_state(trainer) | {"state_dict": frozen_weights(federation) | buffers}
             last_step = LastStep(entries, *copy.deepcopy((header, files)), will_aggregate)

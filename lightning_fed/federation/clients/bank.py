@@ -48,6 +48,7 @@ class ClientBank:
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
         saved_buffers: the float and the integer ones of the fit that is resumed; see :class:`ModuleBuffers`.
         replaced_buffers: likewise.
+        saved_order: of the parameters in a checkpoint that is evaluated; pruning reorders a layer's.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -78,6 +79,7 @@ class ClientBank:
         sharding: Unsharded | None = None,
         saved_buffers: Sequence[Sequence[tuple[str, Sequence[int]]] | None] = (None, None),
         replaced_buffers: Sequence[str] = (),
+        saved_order: Sequence[str] = (),
     ) -> None:
         self.module = module
         self.clients = clients
@@ -98,6 +100,7 @@ class ClientBank:
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
         trainable = trainable_parameters(module, with_frozen)
         parameters = {name: parameter for name, parameter in trainable.items() if id(parameter) not in self._of_probes}
+        parameters = {name: parameters[name] for name in saved_order} if {*saved_order} == {*parameters} else parameters
         device = next(iter(parameters.values())).device
         self.placement = Placement(device, in_host_memory)
         self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
@@ -198,9 +201,9 @@ class ClientBank:
         now = [name for name, parameter in self.named_parameters() if not parameter.requires_grad]
         return now if self.frozen_after_fit is None else self.frozen_after_fit
 
-    def replaced_buffers(self) -> list[str]:
-        """Those of layers that a hook has replaced, such as a loss."""
-        return [path for kind in self._module_buffers for path in kind.replaced({*self.parameters})]
+    def replaced_buffers(self, or_resized: bool = True) -> list[str]:
+        """Those whose columns are outdated, as after a hook has replaced a loss."""
+        return [path for kind in self._module_buffers for path in kind.replaced({*self.parameters}, or_resized)]
 
     def columns(self, patterns: Sequence[str]) -> list[slice]:
         """Where the shared parameters that some patterns name are in a row; neighbours are one slice.

@@ -78,13 +78,13 @@ class ModuleBuffers:
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
 
-    def replaced(self, trained: set[Any]) -> list[str]:
+    def replaced(self, trained: set[Any], or_resized: bool) -> list[str]:
         """The paths of those that have left the module. A layer with ``trained`` parameters is going to return."""
         parts = {*self._module.modules()}
         for layer in self._layers - parts:
             parts.update(() if trained.isdisjoint(layer.parameters()) else layer.modules())
-        slots = zip(self.paths, self._slots)
-        return [path for path, (owner, name, _) in slots if owner not in parts or name not in owner._buffers]
+        gone = {index for index, (at, name, _) in enumerate(self._slots) if at not in parts or name not in at._buffers}
+        return [self.paths[number] for number in sorted(gone.union(self._resized if or_resized else ()))]
 
     def protect_first_step(self) -> None:
         """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""

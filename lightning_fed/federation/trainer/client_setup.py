@@ -48,7 +48,7 @@ class ClientSetup:
     def __init__(self, fit: Fit, checkpointing: Checkpointing, data: DataLoading) -> None:
         self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
         self._auxiliary = Auxiliary()
-        self._saved_buffers: dict[str, Any] | None = None  # in the rows of a checkpoint
+        self._saved_columns: dict[str, Any] | None = None  # in the rows of a checkpoint
         self._prepared: dict[str, bool] = {}  # requires_grad as the last fit's algorithm found and left it
 
     def run(self, strategy: StrategyHooks, trainer: Trainer) -> None:
@@ -165,7 +165,7 @@ class ClientSetup:
                     "The module has other trainable parameters than in this Trainer's last fit, so a new federation "
                     "starts from its weights, without the clients' state. Freeze copies that hooks create."
                 )
-            self._saved_buffers = self._data.resumed = None
+            self._saved_columns = self._data.resumed = None
             strategy._begin(module)
         elif federation.policy.evaluate == "consensus":
             federation.is_set_aside = True
@@ -253,7 +253,7 @@ class ClientSetup:
     def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
         from lightning_fed.federation.checkpoints.restoring import restore_clients
 
-        self._saved_buffers = saved.buffers
+        self._saved_columns = saved.columns(fitting)
         strategy._begin(strategy._connected_module)
         restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
 
@@ -272,7 +272,7 @@ class ClientSetup:
             with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
-            **(self._saved_buffers or {}),
+            **(self._saved_columns or {}),
         )
         federation.start_over(bank)
         exchange.balances_cohorts = not has_client_state(federation, module)
