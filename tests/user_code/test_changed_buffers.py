@@ -116,3 +116,13 @@ def test_clients_are_evaluated_with_a_module_whose_parameters_pruning_has_reorde
     assert [name for name, _ in module.body.named_parameters()] == ["bias", "weight"]
     expected = silent_trainer(strategy(), precision="64-true").validate(Changes(lambda _: None).double(), data, path)
     assert trainer.validate(module, data, path) == expected
+
+
+def test_a_fit_that_stopped_within_an_epoch_warns_that_it_resumes_with_the_next_epochs_layers(tmp_path):
+    data = ClientLoaders([DataLoader(each, 3) for each in DATA])
+    trainer = silent_trainer(FedAvgStrategy(), max_steps=1, precision="64-true")
+    trainer.fit(Changes(add_teacher).double(), data)
+    trainer.save_checkpoint(path := tmp_path / "a.ckpt")
+    with pytest.warns(UserWarning, match="on_load_checkpoint rebuilds"):
+        trainer = silent_trainer(FedAvgStrategy(), max_steps=2, precision="64-true")
+        trainer.fit(Changes(add_teacher).double(), data, ckpt_path=path)

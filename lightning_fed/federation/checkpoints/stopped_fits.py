@@ -162,9 +162,10 @@ def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:
 
 
 def warn_of_own_entries(module: LightningModule) -> None:
-    """What the module saves itself is not part of the copy."""
-    if all(is_overridden(hook, module) for hook in ("on_train_epoch_end", "on_save_checkpoint", "on_load_checkpoint")):
+    """What the module saves or rebuilds itself is not part of the copy."""
+    if all(is_overridden(hook, module) for hook in ("on_train_epoch_end", "on_load_checkpoint")):
         rank_zero_warn(
             "Training continues the epoch in which the saved fit had stopped, but what on_save_checkpoint has added "
-            "may follow that epoch's on_train_epoch_end. If it matters, end fits by max_epochs."
+            "or on_load_checkpoint rebuilds may follow that epoch's on_train_epoch_end. If it matters, end fits by "
+            "max_epochs."
         )
