@@ -54,8 +54,8 @@ NOT_PRIVATE = {
 EXCLUDES = {
     **dict.fromkeys(("one_cycle", "sequential", "cyclic", "restarts", "reconfigures"), "adds_group"),
     "pruning": "leaves_gradients toggles extra_backward copies_to_target",
-    "averaging": "starts_from_none",
-    "swa": "reconfigures",  # which drops its scheduler, unless the fit resumes
+    "averaging": "starts_from_none swaps_layers",  # the average keeps the first layers, as in plain Lightning
+    "swa": "reconfigures swaps_layers",  # the former drops its scheduler, unless the fit resumes
     "mean": "updates_mask initializes causal_mask observes_range seen_classes",
     "lookahead": "hooks_optimizer counts_in_hook",
     "clustered": "reinitializes",  # they refuse the first write, which cannot be known in advance

@@ -106,6 +106,31 @@ class ReplacesStatistics:
         return super().regularized(loss, y) * (1 + self.statistics.running_mean.sum())
 
 
+class SwapsLayers:
+    """The first epoch's end removes a layer with buffers and adds another one of the same shapes."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.early, self.late = nn.BatchNorm1d(1, affine=False), None
+
+    def swap(self):
+        if self.late is None:
+            self.early, self.late = None, nn.BatchNorm1d(1, affine=False).to(self.dtype)
+            self.late.running_mean += 0.5
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.swap()
+
+    def on_load_checkpoint(self, saved):
+        super().on_load_checkpoint(saved)
+        if "late.running_mean" in saved["state_dict"]:
+            self.swap()
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * (1 + (self.early or self.late).running_mean.sum())
+
+
 class KeepsReplacedBuffer:
     def __init__(self, *args):
         super().__init__(*args)
@@ -158,6 +183,7 @@ TECHNIQUES = {
     "keeps_replaced": KeepsReplacedBuffer,
     "replaces_loss": ReplacesLoss,
     "replaces_statistics": ReplacesStatistics,
+    "swaps_layers": SwapsLayers,
     "observes_range": ObservesRange,
     "copies_to_target": CopiesToTarget,
     "averages_early": AveragesBeforeZeroGrad,
