@@ -245,10 +245,12 @@ class FederationCheckpoint:
 
     def columns(self, fitting: bool) -> dict[str, Any]:
         """The arguments that give a ``ClientBank`` the saved columns. Optimizers need the module's order to match."""
+        layers = self.header["layers"]
+        rows, *buffers = ([name for name, _ in layers[kind]] for kind in ("rows", "buffers", "counters"))
         return {
-            "saved_buffers": [self.header["layers"][kind] for kind in ("buffers", "counters")],
+            "buffer_shapes": dict([*layers["buffers"], *layers["counters"]]),
             "replaced_buffers": self.header.get("replaced_buffers", ()),
-            "saved_order": [] if fitting else [name for name, _ in self.header["layers"]["rows"]],
+            "saved_names": [None if fitting else rows, *buffers],
         }
 
     @property

@@ -46,9 +46,9 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
         probes: submodules that the clients share, because a callback trains them.
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
-        saved_buffers: the float and the integer ones of the fit that is resumed; see :class:`ModuleBuffers`.
+        buffer_shapes: of the fit that is resumed; see :class:`ModuleBuffers`.
         replaced_buffers: likewise.
-        saved_order: of the parameters in a checkpoint that is evaluated; pruning reorders a layer's.
+        saved_names: of that fit's columns in the three matrices; None keeps the module's. Pruning reorders parameters.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -77,9 +77,9 @@ class ClientBank:
         *,
         probes: Sequence[nn.Module] = (),
         sharding: Unsharded | None = None,
-        saved_buffers: Sequence[Sequence[tuple[str, Sequence[int]]] | None] = (None, None),
+        buffer_shapes: Mapping[str, Sequence[int]] | None = None,
         replaced_buffers: Sequence[str] = (),
-        saved_order: Sequence[str] = (),
+        saved_names: Sequence[Sequence[str] | None] = (None, None, None),
     ) -> None:
         self.module = module
         self.clients = clients
@@ -90,8 +90,8 @@ class ClientBank:
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
         self._kinds = [
-            ModuleBuffers(module, kind, left_out=shared, saved=saved, replaced=replaced_buffers)
-            for kind, saved in zip((True, False), saved_buffers)
+            ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes, replaced=replaced_buffers, saved=saved)
+            for kind, saved in zip((True, False), saved_names[1:])
         ]
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []
@@ -100,7 +100,8 @@ class ClientBank:
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
         trainable = trainable_parameters(module, with_frozen)
         parameters = {name: parameter for name, parameter in trainable.items() if id(parameter) not in self._of_probes}
-        parameters = {name: parameters[name] for name in saved_order} if {*saved_order} == {*parameters} else parameters
+        if (order := saved_names[0]) and {*order} == {*parameters}:
+            parameters = {name: parameters[name] for name in order}
         device = next(iter(parameters.values())).device
         self.placement = Placement(device, in_host_memory)
         self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host

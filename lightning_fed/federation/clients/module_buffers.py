@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter, deque
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -30,8 +30,9 @@ class ModuleBuffers:
         module: the user's.
         floating: the float buffers, or else the int64 ones.
         left_out: submodules whose buffers are not wanted.
-        saved: the paths and shapes of those in the rows of a fit that is resumed.
+        shapes: by name, the shapes of buffers at the start of the fit that is resumed.
         replaced: its :meth:`replaced` buffers, whose columns stay unused too.
+        saved: its :attr:`paths`.
     """
 
     def __init__(
@@ -40,8 +41,9 @@ class ModuleBuffers:
         floating: bool,
         *,
         left_out: Sequence[nn.Module] = (),
-        saved: Sequence[tuple[str, Sequence[int]]] | None = None,
+        shapes: Mapping[str, Sequence[int]] | None = None,
         replaced: Container[str] = (),
+        saved: Sequence[str] | None = None,
     ) -> None:
         self._module, self._layers = module, {*module.modules()}
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
@@ -56,16 +58,16 @@ class ModuleBuffers:
                 if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set and buffer not in weights:
                     self.paths.append(first_paths[id(buffer)])
                     self._slots.append((owner, name, buffer))
-        if saved is not None:
+        if shapes is not None or replaced:
             from lightning_fed.federation.clients.saved_buffers import as_saved
 
             present = [*zip(self.paths, self._slots)]
-            self.paths, self._slots, self._resized = as_saved(module, floating, present, saved, replaced)
+            self.paths, self._slots, self._resized = as_saved(module, floating, present, saved, shapes or {}, replaced)
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
         self._shapes = [each.shape for each in self.tensors]
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
-        is_new = saved is None  # a resumed fit must round as the whole one, and a copy has another alignment
+        is_new = shapes is None  # a resumed fit must round as the whole one, and a copy has another alignment
         self._may_resize_in_place = any(
             not each.numel() or (is_new and is_users(at.__module__)) for at, _, each in self._slots
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +17,8 @@ def as_saved(
     module: nn.Module,
     floating: bool,
     present: Sequence[tuple[str, Slot]],
-    saved: Sequence[tuple[str, Sequence[int]]],
+    saved: Sequence[str] | None,
+    shapes: Mapping[str, Sequence[int]],
     replaced: Container[str],
 ) -> tuple[list[str], list[Slot], dict[int, tuple[int, ...]]]:
     """The paths and slots of the saved columns, and by slot the mark of each buffer that a hook has resized.
@@ -26,11 +27,13 @@ def as_saved(
         module: which has loaded the checkpoint.
         floating: whether these are the float buffers.
         present: the paths and slots of its buffers. Tied ones have the same path.
-        saved: the paths and shapes of the columns.
+        saved: the paths of the columns, if they are known.
+        shapes: of the columns, by path.
         replaced: the paths of columns whose buffers had left the module.
     """
-    shapes, slots, resized = dict(saved), list[Slot](), {}
-    matched = _by_name(module, floating, present, saved, replaced)
+    slots, resized = list[Slot](), {}
+    columns = [(path, shapes[path]) for path in saved or ()]
+    matched = None if saved is None else _by_name(module, floating, present, columns, replaced)
     matched = present if matched is None else matched  # some were renamed, so they are restored by position
     for path, (owner, name, buffer) in matched:
         shape = torch.Size(shapes.get(path, buffer.shape))
