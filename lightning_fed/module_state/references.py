@@ -31,7 +31,7 @@ class References:
         for sequence in [store, store.values()] if not is_dict and isinstance(store, Mapping) else [store]:
             self._sequences.append(sequence)
             self._sizes.append(len(sequence))
-            self._entries += sequence
+            self._entries.extend(sequence)  # `+=` would call a subclass's __radd__
         if is_dict:
             self._dicts.append(store)
             self._values += dict.values(store)

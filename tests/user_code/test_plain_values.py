@@ -204,3 +204,18 @@ def test_a_total_of_what_steps_may_have_assigned_gets_a_warning(update, clients,
     data = [TensorDataset(torch.randn(16, FEATURES), (torch.arange(16) <= client).long()) for client in range(clients)]
     silent_trainer(FedAvgStrategy(), max_epochs=1).fit(Assigns(), ClientLoaders([DataLoader(each, 4) for each in data]))
     assert any("integers are added up like counts" in str(each.message) for each in recwarn) == warns
+
+
+def test_a_module_may_hold_a_dictionary_that_defines_addition():
+    class Settings(dict):
+        def __radd__(self, other):
+            raise TypeError("only dictionaries can be merged")
+
+    class Counts(Net):
+        def on_train_batch_end(self, *_):
+            self.settings["steps"] += 1
+
+    module, loader = Counts(), DataLoader(TensorDataset(torch.randn(16, FEATURES), torch.arange(16) % 2), 4)
+    module.settings = Settings(steps=0)
+    silent_trainer(FedAvgStrategy(), max_epochs=1).fit(module, ClientLoaders([loader] * 2))
+    assert module.settings == {"steps": 8}
