@@ -154,6 +154,16 @@ def test_a_rate_by_the_number_of_devices_gets_a_warning():
     assert "configure_optimizers reads trainer.device_ids" in heard
 
 
+class AsksTorch(Net):
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01 * torch.distributed.get_world_size())
+
+
+def test_so_does_a_rate_by_the_size_of_the_process_group():
+    (_, heard, _), _ = run_ranks(2, fit, AsksTorch, {})
+    assert "configure_optimizers reads torch.distributed.get_world_size()" in heard
+
+
 def test_a_stop_while_a_rank_is_idle_ends_the_fit_after_the_round():
     (_, heard, steps), (_, _, idle_steps) = run_ranks(2, fit, Stops, {})
     assert steps == idle_steps == 3 and "the round ends first" in heard
