@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
@@ -42,6 +42,7 @@ def restore_clients(
     ``share`` completes the state from other ranks, and ``begin`` sets up the algorithm.
     """
     loaded = [vector.clone() for vector in federation.bank.consensus]
+    register_own_buffers(saved, federation.bank.module)
     restore(saved, federation)
     if not fitting:
         restore_own_values(saved, federation.bank)
@@ -53,6 +54,17 @@ def restore_clients(
     take_over_loaded(federation, loaded, edited, begin)
     if not fitting:
         show_loaded(saved, federation, loaded)
+
+
+def register_own_buffers(saved: FederationCheckpoint, module: nn.Module) -> None:
+    """Create the per-client buffers that a hook is going to register again, which a plain attribute would prevent."""
+    layers = dict(module.named_modules())
+    for path, is_persistent in saved.header.get("own_buffers", {}).items():
+        parent, _, name = path.rpartition(".")
+        if parent in layers and not hasattr(layers[parent], name):
+            device = next(module.parameters()).device
+            value = saved.referenced[path].to(device, copy=True) if path in saved.referenced else None
+            layers[parent].register_buffer(name, value, persistent=is_persistent)
 
 
 def show_loaded(saved: FederationCheckpoint, federation: Federation, loaded: list[Tensor]) -> None:
@@ -112,9 +124,9 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     own_state = federation.state.of_clients()
     without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
     for start, stop, content in blocks(saved, federation):
-        if saved.weights and start in exchange.clients and content["running"] is not None:
+        if saved.resumes_fit and start in exchange.clients and content["running"] is not None:
             saved.logged.append(copy.deepcopy(content["running"]))
-        for path, entries in content.get("results", {}).items() if saved.weights else ():  # one rank takes them all
+        for path, entries in content.get("results", {}).items() if saved.resumes_fit else ():  # one rank takes all
             is_mine = entries is None or start in exchange.clients
             saved.results.append((path, copy.deepcopy(entries) if is_mine else [[], host_mask([])]))
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again

@@ -85,6 +85,7 @@ class FederationCheckpoint:
         weights_only: False if the user has allowed unpickling arbitrary objects.
         sharding: of the run that resumes.
         shared_layers: how many of its parameters are not personalized.
+        resumes_fit: else it is only evaluated.
         restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
         has_edited_weights: the file's weights were changed after it was saved.
         next_epoch: that of the next training step.
@@ -116,6 +117,7 @@ class FederationCheckpoint:
     is_of_another_site: bool = False
     has_other_sites: bool = False
     renumbered: tuple[int, int] | None = None
+    resumes_fit: bool = False
 
     @classmethod
     def read(
@@ -145,11 +147,13 @@ class FederationCheckpoint:
                         f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
                         f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
                     )
-            weights = {name: copied(value) for name, value in checkpoint["state_dict"].items()} if required else {}
+            stored = checkpoint.get("state_dict", {})  # on_load_checkpoint may restore it from another key
+            weights = {name: copied(value) for name, value in stored.items()} if required else {}
             checksum = header.get(WEIGHTS_CHECKSUM) if required else None
             is_edited = checksum is not None and checksum != weights_checksum(weights)
             unaveraged = copied(dict(checkpoint.get("current_model_state", {}))) if required else {}
             resumed = cls(header, path, directory, weights, unaveraged=unaveraged, has_edited_weights=is_edited)
+            resumed.resumes_fit = required
             if loop := checkpoint.get("loops", {}).get("fit_loop"):
                 is_over = loop["epoch_loop.batch_progress"]["is_last_batch"]
                 resumed.next_epoch = loop["epoch_progress"]["current"]["started" if is_over else "completed"]
@@ -203,8 +207,8 @@ class FederationCheckpoint:
                 "goes on after that round's early aggregation, and differs from an uninterrupted fit."
             )
             return
-        entries, weights = dict(last_step["entries"]), checkpoint.get("current_model_state", checkpoint["state_dict"])
-        weights.update(entries.pop("state_dict", {}))
+        entries, weights = dict(last_step["entries"]), checkpoint.get("state_dict", {})
+        checkpoint.get("current_model_state", weights).update(entries.pop("state_dict", {}))
         checkpoint.get("callbacks", {}).update(entries.pop("callbacks", {}))
         checkpoint.update(entries)
         self.header.update(last_step["header"])
@@ -214,7 +218,7 @@ class FederationCheckpoint:
     def open_files(self, checkpoint: dict[str, Any], strategy: Strategy, weights_only: bool) -> None:
         """Prepare to read the client files, before hooks can edit the checkpoint; migrates an earlier format."""
         self.weights_only = weights_only
-        self.referenced = self.weights or copied(dict(checkpoint["state_dict"]))
+        self.referenced = self.weights or copied(dict(checkpoint.get("state_dict", {})))
         if not federation_migrations(self.header, self.path):
             return
         directory, io = self.directory, strategy.checkpoint_io

@@ -323,6 +323,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         **({"accountants": federation.local_privacy.state()} if federation.local_privacy is not None else {}),
         **({"export_warning": warning} if (warning := federation.algorithm._export_warning()) else {}),
         **({"replaced_buffers": replaced} if (replaced := bank.replaced_buffers()) else {}),
+        **({"own_buffers": own} if (own := bank.own.saved_buffers()) else {}),
         "tied": further_names(bank.module),
         "blocks": blocks_of(federation, disk.hosts),
         **({"hosts": federation.layout.num_hosts} if disk.is_part else {}),

@@ -99,6 +99,11 @@ class SavedValues(CombinedValues):
                 values[INITIAL + name] = to_plain(self._initial(name), self.detector.graph.references)
         return values
 
+    def saved_buffers(self) -> dict[str, bool]:
+        """Whether each per-client buffer is persistent."""
+        places = (at for at in self.places.values() if at.is_registered and not at.is_frozen)
+        return {at.name: at.is_in_state_dict for at in places if self._begin[at.name] is not ABSENT}
+
     def _in_state_dict(self) -> list[str]:
         return [name for name, at in self.places.items() if at.is_in_state_dict and torch.is_tensor(self._begin[name])]
 

@@ -1,4 +1,4 @@
-"""Epoch hooks add and remove buffers, and ``on_load_checkpoint`` does the same so that the state dict fits."""
+"""Hooks add, remove, resize and rename the entries of the state dict, and the checkpoint is read again."""
 
 import copy
 from functools import partial
@@ -7,7 +7,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import ModelPruning
+from lightning.pytorch.callbacks import ModelCheckpoint, ModelPruning
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -126,3 +126,49 @@ def test_a_fit_that_stopped_within_an_epoch_warns_that_it_resumes_with_the_next_
     with pytest.warns(UserWarning, match="on_load_checkpoint rebuilds"):
         trainer = silent_trainer(FedAvgStrategy(), max_steps=2, precision="64-true")
         trainer.fit(Changes(add_teacher).double(), data, ckpt_path=path)
+
+
+def resumed_and_whole(make, tmp_path):
+    """The weights and last logs of a fit that resumes within its second epoch, and of an uninterrupted one."""
+    data, results = ClientLoaders([DataLoader(each, 2) for each in DATA]), []
+    for path in (None, tmp_path / "step=5.ckpt"):
+        saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=5, save_top_k=-1)
+        options = {"precision": "64-true", "callbacks": [saving], "enable_checkpointing": True}
+        trainer = silent_trainer(FedAvgStrategy(), max_epochs=3, **options)
+        trainer.fit(module := make(lambda _: None).double(), data, ckpt_path=path)
+        results.append([[*module.parameters()], module.means[-2:]])
+    return results
+
+
+class Logs(Changes):
+    strict_loading, means = False, ()
+
+    def training_step(self, x):
+        self.log("train", loss := self(x), on_step=False, on_epoch=True)
+        return loss
+
+    def on_train_epoch_end(self):
+        self.means += (self.trainer.callback_metrics["train"].item(),)
+
+
+@pytest.mark.parametrize("persistent", [True, False])
+@pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
+def test_a_buffer_that_a_hook_registers_and_steps_extend_is_resumed(hook, persistent, tmp_path):
+    class Extends(Logs):
+        def training_step(self, x):
+            self.history = torch.cat([self.history, x[0]])
+            return super().training_step(x) * self.history.square().mean()
+
+    setattr(Extends, hook, lambda self: self.register_buffer("history", torch.zeros(1).double(), persistent))
+    torch.testing.assert_close(*resumed_and_whole(Extends, tmp_path), rtol=0, atol=0)
+
+
+def test_a_module_that_saves_its_state_dict_under_another_key_is_resumed(tmp_path):
+    class Renames(Logs):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["model"] = checkpoint.pop("state_dict")
+
+        def on_load_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = checkpoint.pop("model")
+
+    torch.testing.assert_close(*resumed_and_whole(Renames, tmp_path), rtol=0, atol=0)
