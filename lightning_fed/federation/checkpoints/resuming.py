@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import CheckpointIO, Strategy, rank_zero_warn
+from lightning_fed._lightning import CheckpointIO, LightningModule, Strategy, Trainer, is_overridden, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
@@ -290,3 +290,20 @@ class FederationCheckpoint:
         if self.sharding.size > 1:
             content = load("sharding.files").part_of_file(name, content, self.sharding, self.shapes, self.shared_layers)
         return dict(content)
+
+
+def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:
+    """Whether a checkpoint has a last step, and the Trainer's limits allow another."""
+    if (last_step := checkpoint[KEY].get(LAST_STEP)) is None or 0 <= trainer.max_steps <= checkpoint["global_step"]:
+        return False
+    return trainer.max_epochs is None or not 0 <= trainer.max_epochs <= last_step["entries"]["epoch"]
+
+
+def warn_of_own_entries(module: LightningModule) -> None:
+    """What the module saves or rebuilds itself is not part of the copy."""
+    if all(is_overridden(hook, module) for hook in ("on_train_epoch_end", "on_load_checkpoint")):
+        rank_zero_warn(
+            "Training continues the epoch in which the saved fit had stopped, but what on_save_checkpoint has added "
+            "or on_load_checkpoint rebuilds may follow that epoch's on_train_epoch_end. If it matters, end fits by "
+            "max_epochs."
+        )

@@ -16,14 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lightning_fed._lightning import (
-    EarlyStopping,
-    LightningModule,
-    Trainer,
-    apply_to_collection,
-    is_overridden,
-    rank_zero_warn,
-)
+from lightning_fed._lightning import EarlyStopping, Trainer, apply_to_collection
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
@@ -152,20 +145,3 @@ def trainer_state(trainer: Trainer) -> dict[str, Any]:
         counts["completed"] -= 1
     copied["loops"]["fit_loop"]["epoch_loop.batch_progress"] = progress
     return copied
-
-
-def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:
-    """Whether a checkpoint has a last step, and the Trainer's limits allow another."""
-    if (last_step := checkpoint[KEY].get(LAST_STEP)) is None or 0 <= trainer.max_steps <= checkpoint["global_step"]:
-        return False
-    return trainer.max_epochs is None or not 0 <= trainer.max_epochs <= last_step["entries"]["epoch"]
-
-
-def warn_of_own_entries(module: LightningModule) -> None:
-    """What the module saves or rebuilds itself is not part of the copy."""
-    if all(is_overridden(hook, module) for hook in ("on_train_epoch_end", "on_load_checkpoint")):
-        rank_zero_warn(
-            "Training continues the epoch in which the saved fit had stopped, but what on_save_checkpoint has added "
-            "or on_load_checkpoint rebuilds may follow that epoch's on_train_epoch_end. If it matters, end fits by "
-            "max_epochs."
-        )

@@ -31,11 +31,9 @@ from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.stopped_fits import (
     LastStep,
     copy_last_step,
-    goes_on_after,
     is_stopping,
     module_checksum,
     stops_within_epoch,
-    warn_of_own_entries,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.exported import copied_state_dict, keeping_edits
@@ -246,7 +244,11 @@ class Checkpointing:
         self, strategy: Saving, checkpoint: dict[str, Any], path: Path, clients: Path | None, weights_only: bool
     ) -> None:
         """Prepare :attr:`resume` if the file that was read is a federated checkpoint; ``clients`` is its directory."""
-        from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+        from lightning_fed.federation.checkpoints.resuming import (
+            FederationCheckpoint,
+            goes_on_after,
+            warn_of_own_entries,
+        )
 
         federation, trainer, io = self.federation, strategy._connected_module.trainer, strategy.checkpoint_io
         upgrade_checkpoint(checkpoint, path)
