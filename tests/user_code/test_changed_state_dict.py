@@ -172,3 +172,15 @@ def test_a_module_that_saves_its_state_dict_under_another_key_is_resumed(tmp_pat
             checkpoint["state_dict"] = checkpoint.pop("model")
 
     torch.testing.assert_close(*resumed_and_whole(Renames, tmp_path), rtol=0, atol=0)
+
+
+def test_so_is_one_that_saves_lists_in_place_of_tensors(tmp_path):
+    class Converts(Logs):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = {name: value.tolist() for name, value in checkpoint["state_dict"].items()}
+
+        def on_load_checkpoint(self, checkpoint):
+            for name, value in self.state_dict().items():
+                checkpoint["state_dict"][name] = value.new_tensor(checkpoint["state_dict"][name])
+
+    torch.testing.assert_close(*resumed_and_whole(Converts, tmp_path), rtol=0, atol=0)

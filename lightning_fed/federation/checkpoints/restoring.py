@@ -62,8 +62,8 @@ def register_own_buffers(saved: FederationCheckpoint, module: nn.Module) -> None
     for path, is_persistent in saved.header.get("own_buffers", {}).items():
         parent, _, name = path.rpartition(".")
         if parent in layers and not hasattr(layers[parent], name):
-            device = next(module.parameters()).device
-            value = saved.referenced[path].to(device, copy=True) if path in saved.referenced else None
+            stored, device = saved.referenced.get(path), next(module.parameters()).device
+            value = stored.to(device, copy=True) if isinstance(stored, Tensor) else None
             layers[parent].register_buffer(name, value, persistent=is_persistent)
 
 
@@ -236,7 +236,7 @@ def edits(saved: FederationCheckpoint, model: Mapping[str, Tensor], loaded: Sequ
         return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
     masks = []
     for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
-        weights = model
+        weights = {name: value for name, value in model.items() if isinstance(value, Tensor)}  # a hook may convert them
         if kind == "rows":
             weights = {name: saved.sharding.part_of(weights[name]) for name, _ in layers if name in weights}
             layers = [(name, saved.sharding.local_shape(shape)) for name, shape in layers]
