@@ -144,6 +144,11 @@ def descendants(place: Path) -> list[psutil.Process]:
     return found
 
 
+def announced_port(launcher: subprocess.Popen) -> str:
+    """Of its store. Without reverse DNS, a warning of torch comes first."""
+    return next(line for line in launcher.stderr if "store on port" in line).split()[-1]
+
+
 def await_pids(place: Path, *names: str) -> list[int]:
     wait_until(lambda: all((place / f"pid-{name}").exists() for name in names))
     return [int((place / f"pid-{name}").read_text()) for name in names]
@@ -227,7 +232,7 @@ def test_a_second_interrupt_kills_ranks_that_do_not_end(start: Callable[..., sub
 def test_two_machines_and_a_store_of_its_own(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     store = start(*launch("--ranks", "0"))
     assert store.stderr is not None
-    port = store.stderr.readline().split()[-1]
+    port = announced_port(store)
     address = f"127.0.0.1:{port}"
     (tmp_path / "go").touch()
     machines = [start(*ranks(4, "--ranks-of-this-machine", part, "--store", address)) for part in ("0-1", "2-3")]
@@ -245,7 +250,7 @@ def test_the_machine_with_the_store_waits_for_the_other(start: Callable[..., sub
     (tmp_path / "go").touch()
     first = start(*ranks(2, "--ranks-of-this-machine", "0-0"))
     assert first.stderr is not None
-    port = first.stderr.readline().split()[-1]
+    port = announced_port(first)
     assert any("hosting the store until" in line for line in first.stderr) and "0" in done(tmp_path)
     time.sleep(0.5)
     assert first.poll() is None
@@ -263,7 +268,7 @@ def site(sizes: str, number: int, *arguments: str) -> list[str]:
 def test_the_ranks_of_a_site_restart_together(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     hub = start(*site("1,2", 0, "--listen", "127.0.0.1", "--restarts", "1"))
     assert hub.stderr is not None
-    port = hub.stderr.readline().split()[-1]
+    port = announced_port(hub)
     other = start(*site("1,2", 1, "--store", f"127.0.0.1:{port}", "--restarts", "1"))
     _, victim, neighbor = await_pids(tmp_path, "0-0", "1-0", "2-0")
     os.kill(victim, signal.SIGKILL)
