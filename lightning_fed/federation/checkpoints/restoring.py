@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
@@ -24,6 +24,7 @@ from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS
+from lightning_fed.federation.clients.saved_buffers import register_own_buffers
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.rounds.ends import hold_rows
@@ -42,7 +43,7 @@ def restore_clients(
     ``share`` completes the state from other ranks, and ``begin`` sets up the algorithm.
     """
     loaded = [vector.clone() for vector in federation.bank.consensus]
-    register_own_buffers(saved, federation.bank.module)
+    register_own_buffers(federation.bank.module, saved.header.get("own_buffers", {}), saved.referenced)
     restore(saved, federation)
     if not fitting:
         restore_own_values(saved, federation.bank)
@@ -54,17 +55,6 @@ def restore_clients(
     take_over_loaded(federation, loaded, edited, begin)
     if not fitting:
         show_loaded(saved, federation, loaded)
-
-
-def register_own_buffers(saved: FederationCheckpoint, module: nn.Module) -> None:
-    """Create the per-client buffers that a hook is going to register again, which a plain attribute would prevent."""
-    layers = dict(module.named_modules())
-    for path, is_persistent in saved.header.get("own_buffers", {}).items():
-        parent, _, name = path.rpartition(".")
-        if parent in layers and not hasattr(layers[parent], name):
-            stored, device = saved.referenced.get(path), next(module.parameters()).device
-            value = stored.to(device, copy=True) if isinstance(stored, Tensor) else None
-            layers[parent].register_buffer(name, value, persistent=is_persistent)
 
 
 def show_loaded(saved: FederationCheckpoint, federation: Federation, loaded: list[Tensor]) -> None:

@@ -69,3 +69,14 @@ def _by_name(
         else:
             return None
     return matched
+
+
+def register_own_buffers(module: nn.Module, persistent: Mapping[str, bool], weights: Mapping[str, Tensor]) -> None:
+    """Create the per-client buffers that a hook is going to register again, which a plain attribute would prevent."""
+    layers = dict(module.named_modules())
+    for path, is_persistent in persistent.items():
+        parent, _, name = path.rpartition(".")
+        if parent in layers and not hasattr(layers[parent], name):
+            stored, device = weights.get(path), next(module.parameters()).device
+            value = stored.to(device, copy=True) if isinstance(stored, Tensor) else None
+            layers[parent].register_buffer(name, value, persistent=is_persistent)
