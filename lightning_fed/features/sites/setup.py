@@ -57,7 +57,7 @@ class SiteSetup(ClientSetup):
             if not federation.ranks.is_elastic:
                 federation.consensus.refresh()  # at all sites, since any may have written into it
 
-        self._saved_columns = None if sites.is_new else saved.columns(fitting)
+        self._saved_columns = None if sites.is_new else saved.columns()
         strategy._begin(module)
         sites.describe_clients(saved)
         restore_clients(saved, federation, fitting, self.fit.begin_algorithm, share)

@@ -226,16 +226,16 @@ def edits(saved: FederationCheckpoint, model: Mapping[str, Tensor], loaded: Sequ
         return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
     masks = []
     for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
-        weights = {name: value for name, value in model.items() if isinstance(value, Tensor)}  # a hook may convert them
+        weights = {
+            name: model[name] for name, _ in layers if torch.is_tensor(model.get(name))
+        }  # hooks may convert them
         if kind == "rows":
-            weights = {name: saved.sharding.part_of(weights[name]) for name, _ in layers if name in weights}
+            weights = {name: saved.sharding.part_of(value) for name, value in weights.items()}
             layers = [(name, saved.sharding.local_shape(shape)) for name, shape in layers]
-        parts = vector.split([math.prod(shape) for _, shape in layers])
-        if kind != "rows":  # a hook may have resized a buffer, which then left the rows
-            sizes = {name: math.prod(shape) for name, shape in layers}
-            present = sizes.keys() & weights.keys()
-            weights = {name: weights[name] for name in present if weights[name].numel() == sizes[name]}
-        stored = [weights.get(name, part).flatten().to(part.device) for (name, _), part in zip(layers, parts)]
+        stored = []
+        for (name, _), part in zip(layers, vector.split([math.prod(shape) for _, shape in layers])):
+            value = weights.get(name, part).flatten().to(part.device)
+            stored.append(value if len(value) == len(part) else part)  # a resized buffer has left the rows
         # A module is loaded before it becomes float64.
         eps, tiny = torch.finfo(torch.float32).eps, torch.finfo(torch.float32).tiny
         masks.append(~torch.isclose(vector, torch.cat([*stored, vector[:0]]).to(vector), rtol=eps, atol=tiny))

@@ -152,8 +152,15 @@ class FederationCheckpoint:
             checksum = header.get(WEIGHTS_CHECKSUM) if required else None
             is_edited = checksum is not None and checksum != weights_checksum(weights)
             unaveraged = copied(dict(checkpoint.get("current_model_state", {}))) if required else {}
-            resumed = cls(header, path, directory, weights, unaveraged=unaveraged, has_edited_weights=is_edited)
-            resumed.resumes_fit = required
+            resumed = cls(
+                header,
+                path,
+                directory,
+                weights,
+                unaveraged=unaveraged,
+                has_edited_weights=is_edited,
+                resumes_fit=required,
+            )
             if loop := checkpoint.get("loops", {}).get("fit_loop"):
                 is_over = loop["epoch_loop.batch_progress"]["is_last_batch"]
                 resumed.next_epoch = loop["epoch_progress"]["current"]["started" if is_over else "completed"]
@@ -247,14 +254,14 @@ class FederationCheckpoint:
         require_equal(implied | self.header["settings"], settings, str(self.path))
         require_directory(self.directory, self.path, self.header)
 
-    def columns(self, fitting: bool) -> dict[str, Any]:
+    def columns(self) -> dict[str, Any]:
         """The arguments that give a ``ClientBank`` the saved columns. Optimizers need the module's order to match."""
         layers = self.header["layers"]
         rows, *buffers = ([name for name, _ in layers[kind]] for kind in ("rows", "buffers", "counters"))
         return {
             "buffer_shapes": dict([*layers["buffers"], *layers["counters"]]),
             "replaced_buffers": self.header.get("replaced_buffers", ()),
-            "saved_names": [None if fitting else rows, *buffers],
+            "saved_names": [None if self.resumes_fit else rows, *buffers],
         }
 
     @property

@@ -253,7 +253,7 @@ class ClientSetup:
     def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
         from lightning_fed.federation.checkpoints.restoring import restore_clients
 
-        self._saved_columns = saved.columns(fitting)
+        self._saved_columns = saved.columns()
         strategy._begin(strategy._connected_module)
         restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
 
