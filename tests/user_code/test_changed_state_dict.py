@@ -163,10 +163,11 @@ def test_a_buffer_that_a_hook_registers_and_steps_extend_is_resumed(hook, persis
     torch.testing.assert_close(*resumed_and_whole(Extends, tmp_path), rtol=0, atol=0)
 
 
-def test_a_module_that_saves_its_state_dict_under_another_key_is_resumed(tmp_path):
+@pytest.mark.parametrize("left", [{}, {"state_dict": None}])
+def test_a_module_that_saves_its_state_dict_under_another_key_is_resumed(left, tmp_path):
     class Renames(Logs):
         def on_save_checkpoint(self, checkpoint):
-            checkpoint["model"] = checkpoint.pop("state_dict")
+            checkpoint.update(model=checkpoint.pop("state_dict"), **left)
 
         def on_load_checkpoint(self, checkpoint):
             checkpoint["state_dict"] = checkpoint.pop("model")

@@ -147,7 +147,7 @@ class FederationCheckpoint:
                         f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
                         f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
                     )
-            stored = checkpoint.get("state_dict", {})  # on_load_checkpoint may restore it from another key
+            stored = checkpoint.get("state_dict") or {}  # on_load_checkpoint may restore it from another key
             weights = {name: copied(value) for name, value in stored.items()} if required else {}
             checksum = header.get(WEIGHTS_CHECKSUM) if required else None
             is_edited = checksum is not None and checksum != weights_checksum(weights)
@@ -214,7 +214,7 @@ class FederationCheckpoint:
                 "goes on after that round's early aggregation, and differs from an uninterrupted fit."
             )
             return
-        entries, weights = dict(last_step["entries"]), checkpoint.get("state_dict", {})
+        entries, weights = dict(last_step["entries"]), checkpoint.get("state_dict") or {}
         checkpoint.get("current_model_state", weights).update(entries.pop("state_dict", {}))
         checkpoint.get("callbacks", {}).update(entries.pop("callbacks", {}))
         checkpoint.update(entries)
@@ -225,7 +225,7 @@ class FederationCheckpoint:
     def open_files(self, checkpoint: dict[str, Any], strategy: Strategy, weights_only: bool) -> None:
         """Prepare to read the client files, before hooks can edit the checkpoint; migrates an earlier format."""
         self.weights_only = weights_only
-        self.referenced = self.weights or copied(dict(checkpoint.get("state_dict", {})))
+        self.referenced = self.weights or copied(dict(checkpoint.get("state_dict") or {}))
         if not federation_migrations(self.header, self.path):
             return
         directory, io = self.directory, strategy.checkpoint_io

@@ -162,7 +162,7 @@ class CheckpointWriter:
                 begin_change(directory, replaced)
             contents = self._contents(checkpoint)
             if disk.is_writer:
-                checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
+                checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict") or {})
         make_self_contained(federation, checkpoint[KEY], contents)
         with together() as files:
             files.update(self._write_files(contents | further, directory))
@@ -195,7 +195,7 @@ class CheckpointWriter:
                     delete(directory / UNFINISHED)
 
     def _contents(self, checkpoint: dict[str, Any]) -> Files:
-        return contents_of(self.federation, self.running, checkpoint.get("state_dict", {}), self.disk)
+        return contents_of(self.federation, self.running, checkpoint.get("state_dict") or {}, self.disk)
 
     def _write_files(self, contents: Files, directory: Path) -> dict[str, Digest]:
         return {name: write_new(content, directory / name) for name, content in contents.items()}

@@ -65,7 +65,7 @@ class LastStep:
         """Put the entries into a checkpoint, and return the further files that this rank writes."""
         entries = {key: value for key, value in self.entries.items() if key == "epoch" or checkpoint.get(key)}
         frozen = self.entries["state_dict"]
-        final = checkpoint.get("current_model_state", checkpoint.get("state_dict", {}))  # the former beside an average
+        final = checkpoint.get("current_model_state", checkpoint.get("state_dict")) or {}  # the former with an average
         entries["state_dict"] = {key: old for key, old in frozen.items() if not equal(old, final.get(key, old).cpu())}
         checkpoint[KEY][LAST_STEP] = {"entries": entries, "header": self.header, "was_aggregated": self.was_aggregated}
         names = [name for name in self.files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
