@@ -17,12 +17,17 @@ from lightning_fed.module_state.tensor_subclasses import detach
 
 def without_graph(tensor: Tensor, name: str) -> Tensor:
     """Detach a step's result. If its graph could still be backpropagated, trying that gets a warning."""
-    if type(tensor) is not Tensor or not is_intact(tensor):
-        return detach(tensor)
-    with torch.inference_mode(False), torch.enable_grad():
-        anchor = torch.zeros((), requires_grad=True)
-        marked: Tensor = Cut.apply(untracked(tensor), anchor, name)
-    return marked
+    result: Tensor
+    if type(tensor) is Tensor and is_intact(tensor):
+        with torch.inference_mode(False), torch.enable_grad():
+            result = Cut.apply(untracked(tensor), torch.zeros((), requires_grad=True), name)
+    else:
+        result = detach(tensor)
+    if tensor.retains_grad and tensor.grad is not None:
+        result.grad = tensor.grad.detach()
+        if result.requires_grad:
+            result.retain_grad()  # so that the next call finds it
+    return result
 
 
 class Cut(torch.autograd.Function):

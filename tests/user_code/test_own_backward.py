@@ -149,6 +149,19 @@ def test_stored_results_get_no_warning_and_spent_ones_stay_detached(recwarn):
     assert {*seen} == {(False, False)} and not count(recwarn, "backward pass has reached")
 
 
+def test_a_stored_activation_keeps_the_gradient_that_it_retains():
+    class Scales(Plain):
+        hidden = None
+
+        def training_step(self, x):
+            factor = 1 if self.hidden is None else 1 + self.hidden.grad.norm().tanh()
+            self.hidden = self.net[0](x)
+            self.hidden.retain_grad()
+            return factor * (self.net[1:](self.hidden) - 1).square().mean()
+
+    torch.testing.assert_close(fit(Scales(), FedAvgStrategy()), fit(Scales()), rtol=0, atol=1e-12)
+
+
 class Attacked(Plain):
     """Freezes the network while it perturbs the inputs."""
 
