@@ -11,6 +11,7 @@ from argparse import Namespace
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
+from enum import Enum
 from functools import partial
 from operator import length_hint
 from queue import Queue
@@ -104,7 +105,7 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             yield from itertools.islice(walk([((ATTACHED, f"{path}.state"), value.state)], references), MAX_ENTRIES)
         elif inner := [*hidden_in(path, value)]:
             yield from itertools.islice(walk(inner, partial(entries_outside, own)), MAX_ENTRIES)
-        elif str(type(value).__module__).partition(".")[0] in PRINTED or isinstance(value, IMMUTABLE):
+        elif is_printed(value):
             yield (ATTACHED, path), hash(str(value))
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
@@ -112,6 +113,13 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             is_activation = id(owner) in of_hooks and isinstance(value, Tensor) and value.grad_fn is not None
             if not (key.startswith("_") or key in settings or is_activation):
                 yield (ATTACHED, f"{path}.{key}"), value
+
+
+def is_printed(value: Any) -> bool:
+    """Whether clients share it and its text tells its value. Some YAML parsers return a subclass of ``float``."""
+    package = str(type(value).__module__).partition(".")[0]
+    is_number = isinstance(value, (int, float)) and is_users(package) and not isinstance(value, Enum)
+    return is_number or package in PRINTED or isinstance(value, IMMUTABLE)
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
@@ -151,7 +159,7 @@ def checksums_of(found: Found) -> dict[Name, Any]:
 def checksum_of(value: Any) -> Any:
     """A summary of the value itself, without what it refers to; None if it has none."""
     if isinstance(value, PLAIN):
-        return hash(value) if isinstance(value, (str, bytes, int)) else repr(value)
+        return hash(value) if isinstance(value, (str, bytes, int)) and type(value) is not bool else repr(value)
     if is_generator(value):
         return zlib.crc32(position_bytes(value))
     if isinstance(value, Tensor):

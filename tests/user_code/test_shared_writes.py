@@ -7,9 +7,11 @@ import random
 import warnings
 from fractions import Fraction
 from functools import partial
+from types import MappingProxyType
 from weakref import WeakKeyDictionary
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from federations import silent_trainer
@@ -147,6 +149,47 @@ def test_the_object_of_a_library_is_shared(make, change, name):
     (message,) = warnings_of(Holds(make(), change))
     assert "the attribute Holds.net." in message and f"{name}, " in message
     assert not warnings_of(Holds(make(), lambda net, x: None))
+
+
+@pytest.mark.parametrize("owner", [lambda net: net[0].weight, type], ids=["parameter", "class"])
+def test_a_shared_flag_that_guards_an_initialization_gets_a_warning(owner):
+    def initialize(net, x):
+        if not getattr(owner(net), "is_scaled", False):
+            net[0].weight.data /= x.std()
+            owner(net).is_scaled = True
+
+    module = Holds(None, initialize)
+    module.net.__class__ = type("Layers", (type(module.net),), {"is_scaled": False, "__module__": __name__})
+    (message,) = warnings_of(module)
+    assert "is_scaled, which" in message and "for the first client only" in message
+
+
+@pytest.mark.parametrize("initial", [range(1, 3), pd.Series([1.0, 2.0]), MappingProxyType({0: 1.0, 1: 2.0})], ids=type)
+@pytest.mark.parametrize("convert", [list, np.array, torch.tensor])
+@pytest.mark.parametrize("decays", [False, True])
+def test_an_update_that_starts_from_the_object_of_a_library_gets_a_warning(initial, convert, decays, recwarn):
+    def change(net, x):
+        if decays or net.value is initial:
+            net.value = convert([0.5 * float(net.value[index]) for index in range(2)])
+
+    silent_trainer(FedAvgStrategy(num_clients=CLIENTS), max_epochs=2).fit(Holds(initial, change), loader())
+    messages = [str(each.message) for each in recwarn if "'net.value'" in str(each.message)]
+    assert [f"began as a {type(initial).__name__}" in message for message in messages] == [True] * decays
+
+
+def test_so_is_a_subclass_of_float():
+    class Scalar(float):
+        """Like the numbers of a YAML parser that keeps their formatting."""
+
+    class Decays(Shifted):
+        def shift(self, x):
+            self.factor = Scalar(self.factor / 2)
+            return self.factor
+
+    module = Decays()
+    module.factor = Scalar(1)
+    (message,) = warnings_of(module)
+    assert "the attribute Decays.factor, " in message
 
 
 def test_a_vectorized_step_that_writes_into_a_distribution_runs_sequentially():

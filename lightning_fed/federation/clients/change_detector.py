@@ -143,11 +143,11 @@ class ChangeDetector:
         shared = [(place, old) for place, old in changes if had_turn and place not in found and not place.is_frozen]
         created |= {place.name.removesuffix(CONTENTS): new_in(place, old) for place, old in shared}
         if created:
-            from lightning_fed.federation.clients.shared_creations import SharedCreations, warn_of_switched_functions
+            from lightning_fed.federation.clients.shared_creations import SharedCreations
 
-            warn_of_switched_functions(shared)
             self.creations = self.creations or SharedCreations()
             self.creations.add(created, self.common, found)
+            self.creations.add_replacements(shared, self.common)
         baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}
         for place in (*found, *(place for watch in written for place in watch.places)):
             old = olds.get(place.id, place.get() if place.key is None else place.stored)

@@ -18,8 +18,9 @@ from torch.nn.modules.loss import _Loss
 from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import ACTIVE
+from lightning_fed.federation.clients.change_detector import is_data
 from lightning_fed.federation.clients.creation_flags import CreationFlags
-from lightning_fed.federation.clients.places import Place
+from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.values import atoms_of, is_constant, is_leaf
 from lightning_fed.module_state.objects import closure_of, walk
 
@@ -32,6 +33,7 @@ class SharedCreations:
     def __init__(self) -> None:
         self._new: dict[str, Any] = {}  # by name, the objects of this joint step
         self._earlier: dict[str, Any] = {}  # and those of the previous one
+        self._converted: dict[str, str] = {}  # by name, the class of an object that numbers have replaced
         self._with_weights: set[str] = set()
         self._flags = CreationFlags()
 
@@ -52,6 +54,32 @@ class SharedCreations:
             if any(map(has_weights, opaque)):
                 self._count_weights(name)
 
+    def add_replacements(self, changes: Iterable[tuple[Place, Any]], common: Container[int]) -> None:
+        """``changes`` has the places that a turn has changed and that stay shared, each with its earlier value."""
+        for place, old in changes:
+            if switches_function(place, old):
+                warnings.warn(
+                    f"A training step has replaced the function {place.name!r} for all clients of its process, and "
+                    "checkpoints do not hold that. Choose it in every step by a flag, which is per client and saved.",
+                    stacklevel=1,
+                )
+            elif place.key is not None and not is_data(old, common) and has_numbers(place.stored, common):
+                self._new[place.name], self._converted[place.name] = place.stored, type(old).__name__
+
+    def _warn_of_first_values(self, per_client: set[str]) -> None:
+        """A conversion is harmless, unless it was the first of many updates."""
+        for name, kind in self._converted.items():
+            if any(f"{each.removesuffix(CONTENTS)}.".startswith(f"{name}.") for each in per_client):
+                self._earlier.pop(name, None)
+                self._new.pop(name, None)
+                warnings.warn(
+                    f"Training steps change {name!r}, which began as a {kind}. Clients cannot own one, so all start "
+                    "from what the first client's step made of it. Convert it to plain numbers, a list or a tensor in "
+                    "__init__.",
+                    stacklevel=1,
+                )
+        self._converted = {name: kind for name, kind in self._converted.items() if name in self._new}
+
     def _count_weights(self, name: str) -> None:
         """The first ones set the module up; later ones are snapshots."""
         if name in self._with_weights:
@@ -64,6 +92,8 @@ class SharedCreations:
 
     def end_step(self, of_clients: Mapping[int, Mapping[str, Any]], num_clients: int) -> None:
         """An object matters if it outlasts a joint step, and not if every turn builds it anew."""
+        if self._converted and num_clients > 1:
+            self._warn_of_first_values({name for own in of_clients.values() for name in own})
         kept = {name: value for name, value in self._earlier.items() if name not in self._new}
         self._earlier, self._new = self._new, {}
         for name, value in kept.items():
@@ -92,21 +122,17 @@ def added_layers(module: nn.Module, earlier: Container[int], federated: Iterable
     return added
 
 
-def warn_of_switched_functions(changes: Iterable[tuple[Place, Any]]) -> None:
-    """``changes`` has the places that stay shared, each with its earlier value."""
-    for name in (place.name for place, old in changes if switches_function(place, old)):
-        warnings.warn(
-            f"A training step has replaced the function {name!r} for all clients of its process, and checkpoints "
-            "do not hold that. Choose it in every step by a flag, which is per client and saved.",
-            stacklevel=1,
-        )
-
-
 def switches_function(place: Place, old: Any) -> bool:
     """Whether user code has put other code there. That stays shared, so a switch at one step reaches idle clients."""
     both = [each.func if isinstance(each, partial) else each for each in (old, place.stored)]
     codes = {getattr(x, "__code__", x) for x in both if isinstance(x, (FunctionType, MethodType, BuiltinFunctionType))}
     return len(codes) == 2 and (id(place.owner), place.key) not in ACTIVE
+
+
+def has_numbers(value: Any, common: Container[int]) -> bool:
+    """Whether it is data other than a flag or a placeholder."""
+    atoms = atoms_of(value, common)
+    return is_data(value, common) and any(is_leaf(atom) or type(atom) in (int, float) for atom in atoms)
 
 
 def has_weights(value: Any) -> bool:

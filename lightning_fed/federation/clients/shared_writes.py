@@ -38,12 +38,8 @@ class SharedWrites:
         for name in (name for name, value in now.items() if before.get(name) != value):
             is_iterator = isinstance(before.get(name), list)  # a short cycle shows progress only in its first pass
             self._changes[name] += CHANGES if is_iterator else 1
-        if removed := self._hooked and self._hooked.keys() - hooked_layers(self._module).keys():
-            rank_zero_warn(
-                f"The first step has removed a hook of {self._hooked[min(removed)]!r}, which the clients of a process "
-                "share. If it runs once, as to initialize weights from data, it has run for the first client only. "
-                "Run that minibatch before the fit, or guard the code with a bool of the module."
-            )
+        if self._steps_left == STEPS - 1:
+            self._warn_of_guards(before, now)
         if names := [" ".join(name) for name, count in self._changes.items() if count >= CHANGES]:
             self._steps_left = 0
             rank_zero_warn(
@@ -51,6 +47,20 @@ class SharedWrites:
                 "reads such a value, clients affect each other. Keep it in an attribute of the module, which is per "
                 "client unless it is a callback; instead of an iterator, keep a position, and instead of a "
                 "distribution its tensors. IsolationCheck tests whether it matters."
+            )
+
+    def _warn_of_guards(self, before: dict[Name, Any], now: dict[Name, Any]) -> None:
+        """The first joint step is over."""
+        removed = sorted(self._hooked.keys() - hooked_layers(self._module).keys())
+        guards = [f"removed a hook of {self._hooked[key]!r}" for key in removed]
+        flags = (
+            name for name, value in now.items() if value in ("False", "True") and value != before.get(name, "False")
+        )
+        if guards := guards + [f"set {kind} {path}" for kind, path in flags if not path.startswith("trainer.")]:
+            rank_zero_warn(
+                f"The first step has {guards[0]}, which the clients of a process share. If that makes code run once, "
+                "as to initialize weights from data, it has run for the first client only. Run that minibatch before "
+                "the fit, or guard the code with a bool of the module."
             )
 
     def _values(self) -> dict[Name, Any]:
