@@ -152,6 +152,22 @@ def rates_are_logged_once_a_round(devices: int) -> None:
     assert logger.logged["lr-SGD"] == pytest.approx([0.4, 0.2, 0.1])
 
 
+@checks("LearningRateMonitor")
+def the_monitor_follows_a_warm_up_that_runs_per_client(devices: int) -> None:
+    class WarmUp(pl.Callback):
+        runs_per_client = True
+
+        def on_train_batch_start(self, trainer: pl.Trainer, *_: Any) -> None:
+            trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (1 + trainer.global_step)
+
+    def rates(*callbacks: pl.Callback) -> list[float]:
+        fit([*callbacks], devices, logger=(logger := Remembers()), max_steps=3)  # while no rank is idle
+        return logger.logged["lr-SGD"]
+
+    assert rates(WarmUp(), installed.LearningRateMonitor("step")) == pytest.approx([0.01, 0.02, 0.03])
+    assert rates(installed.LearningRateMonitor("step"), WarmUp())[1:] == pytest.approx([0.01, 0.02])
+
+
 @checks("DeviceStatsMonitor")
 def devices_are_looked_at(devices: int) -> None:
     logger = Remembers()

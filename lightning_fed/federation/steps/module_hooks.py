@@ -72,7 +72,7 @@ class ModuleHooks:
         self.schedulers.install(patches)
         if self.transfer.are_in_use:
             patches.wrap(module, "_on_before_batch_transfer", unless_joint)
-        patches.wrap_hook(module, START, lambda hook, batch, batch_idx: self._start_all(begin(batch_idx)))
+        patches.wrap_hook(module, START, lambda hook, batch, batch_idx: self.start_all(begin(batch_idx)))
         if END in self._own:  # Lightning calls too late: clients have communicated. See `end`
             patches.wrap_hook(module, END, lambda *arguments: None)
         if "optimizer_step" in self._own:
@@ -89,7 +89,7 @@ class ModuleHooks:
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 
-    def _start_all(self, joint: JointBatch) -> int | None:
+    def start_all(self, joint: JointBatch) -> int | None:
         """Lightning's ``on_train_batch_start``.
 
         A hook may keep values or change weights until the end of the step, so a client's hooks directly precede its

@@ -15,6 +15,7 @@ from lightning_fed._lightning import (
     Callback,
     Checkpoint,
     EarlyStopping,
+    LearningRateMonitor,
     LightningModule,
     ProgressBar,
     ThroughputMonitor,
@@ -139,6 +140,11 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         is_alone = name == END and federation.num_clients == 1 and not is_late
         if not is_alone and hook.runs_per_client(kept_aside.are_in, is_private, one_model and not is_late):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
+            continue
+        if isinstance(callback, LearningRateMonitor) and not hook.names and hooks.callbacks.per_client[name]:
+            from lightning_fed.federation.callbacks.rate_monitor import postpone_monitor
+
+            postpone_monitor(callback, hooks, fit.patches)
             continue
         takes_subclass = hook.names and "type" not in hook.names  # `type(outputs) == dict` must stay true
         if name == END and hook.choice is None and takes_subclass and federation.num_clients > 1:
