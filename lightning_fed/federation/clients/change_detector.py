@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any
@@ -15,7 +15,7 @@ from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.shared_memory import warn_of_parted_views
-from lightning_fed.federation.clients.values import atoms_of, copied, equal, inner_of, is_constant, is_leaf
+from lightning_fed.federation.clients.values import copied, equal, inner_of, is_constant, is_data, is_leaf
 from lightning_fed.module_state.installed_hooks import are_handles
 
 
@@ -196,10 +196,3 @@ def wraps_layer(place: Place) -> bool:
     is_function = isinstance(place.stored, (FunctionType, MethodType, partial))
     is_method = isinstance(getattr(type(place.owner), place.key or "", None), FunctionType)
     return is_method and is_function and (id(place.owner), place.key) not in ACTIVE
-
-
-def is_data(value: Any, common: Container[int]) -> bool:
-    """Whether clients can each have their own. A new layer stays shared, and so do opaque objects without any data."""
-    atoms = [*atoms_of(value, common)]
-    has_data = not atoms or any(is_constant(atom) or is_leaf(atom) for atom in atoms)
-    return has_data and not any(isinstance(atom, (nn.Module, nn.Parameter)) for atom in atoms)

@@ -18,10 +18,9 @@ from torch.nn.modules.loss import _Loss
 from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import ACTIVE
-from lightning_fed.federation.clients.change_detector import is_data
 from lightning_fed.federation.clients.creation_flags import CreationFlags
 from lightning_fed.federation.clients.places import CONTENTS, Place
-from lightning_fed.federation.clients.values import atoms_of, is_constant, is_leaf
+from lightning_fed.federation.clients.values import atoms_of, is_constant, is_data, is_leaf
 from lightning_fed.module_state.objects import closure_of, walk
 
 MAX_PARTS, MAX_ENTRIES = 200, 16  # that are searched of an object, and of a tensor

@@ -114,16 +114,23 @@ def atoms_of(value: Any, common: Container[int] = ()) -> Iterator[Any]:
     return (part for _, part in parts if id(part) not in common and not has_entries(part))
 
 
+def is_data(value: Any, common: Container[int]) -> bool:
+    """Whether clients can each have their own. A new layer stays shared, and so do opaque objects without any data."""
+    atoms = [*atoms_of(value, common)]
+    has_data = not atoms or any(is_constant(atom) or is_leaf(atom) for atom in atoms)
+    return has_data and not any(isinstance(atom, (nn.Module, nn.Parameter)) for atom in atoms)
+
+
 def is_data_object(value: Any) -> bool:
     """Whether it is a plain object with nothing but data in its attributes, and no circular reference."""
 
-    def is_data(part: Any, parents: tuple[int, ...]) -> bool:
+    def holds_data(part: Any, parents: tuple[int, ...]) -> bool:
         if not has_entries(part):
             return is_constant(part) or is_leaf(part)
         is_circular = id(part) in parents or len(parents) > MAX_DEPTH
-        return not is_circular and all(is_data(inner, (*parents, id(part))) for inner in children_of(part).values())
+        return not is_circular and all(holds_data(inner, (*parents, id(part))) for inner in children_of(part).values())
 
-    return is_object(value) and is_data(value, ())
+    return is_object(value) and holds_data(value, ())
 
 
 def is_buffer(attributes: Iterable[Any]) -> bool:
