@@ -6,7 +6,6 @@ Tensors have a more precise check, in ``client_tensors.py``.
 from __future__ import annotations
 
 import re
-import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -17,16 +16,16 @@ from types import FunctionType
 from typing import Any
 
 import numpy as np
-import torch
 from torch import nn
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import MISSING, Patch, Patches, is_patched
+from lightning_fed._lightning.patches import MISSING, Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.module_state.watched_attributes import ClassPatch, WatchedAttribute
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
 MEAN, FIRST = "their mean", "only one client's"
@@ -115,33 +114,3 @@ def attribute_at(layer: nn.Module, path: str) -> tuple[nn.Module, str]:
             break
         layer = child
     return layer, name
-
-
-class ClassPatch(Patch):
-    """Keeps what a hook assigns to the class meanwhile."""
-
-    def __exit__(self, *error: object) -> None:
-        if self.name in vars(self.owner) and not is_patched(self.owner, self.name):
-            self.original = vars(self.owner)[self.name]
-        super().__exit__(*error)
-
-
-class WatchedAttribute:
-    """Adds its name to ``read`` when user code reads it. TorchScript would try to compile a ``property``."""
-
-    def __init__(self, name: str, default: Any, read: set[str]) -> None:
-        self._name, self._default, self._read = name, default, read
-
-    def __get__(self, module: nn.Module | None, kind: type | None = None) -> Any:
-        if module is None:
-            return self if self._default is MISSING else self._default
-        if not torch.compiler.is_compiling() and is_users(sys._getframe(1).f_globals.get("__name__")):
-            self._read.add(self._name)
-        value = module.__dict__.get(self._name, self._default)
-        return module.__getattr__(self._name) if value is MISSING else value
-
-    def __set__(self, module: nn.Module, value: Any) -> None:
-        module.__dict__[self._name] = value
-
-    def __delete__(self, module: nn.Module) -> None:
-        del module.__dict__[self._name]
