@@ -26,6 +26,7 @@ from leaking_programs import (
     loader,
     regression,
 )
+from lightning.fabric.utilities.data import AttributeDict
 from torch.utils.data import DataLoader
 
 from lightning_fed import FedAvgStrategy
@@ -190,6 +191,52 @@ def test_so_is_a_subclass_of_float():
     module.factor = Scalar(1)
     (message,) = warnings_of(module)
     assert "the attribute Decays.factor, " in message
+
+
+@pytest.mark.parametrize("start", [5, 12])
+def test_a_shared_value_that_changes_only_after_a_warm_up_gets_a_warning(start):
+    class Late(Shifted):
+        total = 0.0
+
+        def shift(self, x):
+            Late.total += float(x.mean()) * (self.global_step >= start)
+            return Late.total
+
+    with pytest.warns(match="the class attribute Late.total"):
+        silent_trainer(FedAvgStrategy(num_clients=CLIENTS), max_steps=20, max_epochs=-1).fit(Late(), loader())
+
+
+@pytest.mark.parametrize("is_from_data", [False, True])
+def test_a_frozen_parameter_that_a_step_computes_gets_a_warning(is_from_data):
+    class Centers(Shifted):
+        def shift(self, x):
+            if not hasattr(self, "center"):
+                self.center = torch.nn.Parameter(x.mean() * is_from_data, requires_grad=False)
+            return self.center
+
+    assert ["created 'center'" in message for message in warnings_of(Centers())] == [True] * is_from_data
+
+
+@pytest.mark.parametrize(
+    ("wrap", "unwrap"),
+    [
+        (lambda mean: AttributeDict(mean=mean), lambda state: state.mean),
+        (lambda mean: torch.distributions.Normal(mean, 1.0), lambda state: state.loc),
+        (lambda mean: lambda: mean, lambda state: state()),
+    ],
+    ids=["dictionary subclass", "distribution", "closure"],
+)
+@pytest.mark.parametrize("is_carried", [False, True])
+def test_an_object_that_steps_build_from_the_previous_one_gets_a_warning(wrap, unwrap, is_carried, recwarn):
+    class Carries(Shifted):
+        def shift(self, x):
+            earlier = unwrap(self.state) if is_carried and hasattr(self, "state") else 0.0
+            self.state = wrap(0.5 * earlier + x.mean())
+            return unwrap(self.state)
+
+    silent_trainer(FedAvgStrategy(num_clients=CLIENTS), max_epochs=2).fit(Carries(), loader())
+    assert sum("read 'state' and then replace it" in str(each.message) for each in recwarn) == is_carried
+    assert "state" not in vars(Carries)
 
 
 def test_a_vectorized_step_that_writes_into_a_distribution_runs_sequentially():

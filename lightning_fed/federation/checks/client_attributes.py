@@ -19,13 +19,13 @@ import numpy as np
 from torch import nn
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import MISSING, Patches, is_patched
+from lightning_fed._lightning.patches import Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.shared_values import is_users
-from lightning_fed.module_state.watched_attributes import ClassPatch, WatchedAttribute
+from lightning_fed.module_state.watched_attributes import watch_attribute
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
 MEAN, FIRST = "their mean", "only one client's"
@@ -74,12 +74,10 @@ class ClientAttributes:
         with Patches() as patches:
             for path, kind in self._unequal():
                 layer, name = attribute_at(self._module, path)
-                default = getattr_static(type(layer), name, MISSING)
-                is_plain = default is MISSING or isinstance(default, (int, float, type(None)))
                 is_new = name not in self._known and (name in vars(layer) or name in layer._buffers)
-                if is_plain and is_new and (layer is self._module or is_users(type(layer).__module__)):
+                if is_new and (layer is self._module or is_users(type(layer).__module__)):
                     shown[name] = kind
-                    patches.enter_context(ClassPatch(type(layer), name, WatchedAttribute(name, default, read)))
+                    watch_attribute(type(layer), name, lambda _, name: read.add(name), patches)
             result = hook()
         for name in sorted(read)[:3]:
             self._known.add(name)

@@ -145,7 +145,7 @@ class ChangeDetector:
         if created:
             from lightning_fed.federation.clients.shared_creations import SharedCreations
 
-            self.creations = self.creations or SharedCreations()
+            self.creations = self.creations or SharedCreations(self._module)
             self.creations.add(created, self.common, found)
             self.creations.add_replacements(shared, self.common)
         baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}

@@ -165,3 +165,5 @@ class OwnValues(SavedValues):
         """The fit has ended, possibly with an exception."""
         self.is_training = self._is_in_step = False
         self.detector.leaves.close()
+        if self.detector.creations:
+            self.detector.creations.reads.close()

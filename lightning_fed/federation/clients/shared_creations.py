@@ -19,6 +19,7 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import ACTIVE
 from lightning_fed.federation.clients.creation_flags import CreationFlags
+from lightning_fed.federation.clients.foreign_reads import ForeignReads
 from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.values import atoms_of, is_constant, is_data, is_leaf
 from lightning_fed.module_state.objects import closure_of, walk
@@ -29,7 +30,8 @@ MAX_PARTS, MAX_ENTRIES = 200, 16  # that are searched of an object, and of a ten
 class SharedCreations:
     """Follows the functions, distributions and layers that turns add to a module."""
 
-    def __init__(self) -> None:
+    def __init__(self, module: nn.Module) -> None:
+        self.reads = ForeignReads(module)
         self._new: dict[str, Any] = {}  # by name, the objects of this joint step
         self._earlier: dict[str, Any] = {}  # and those of the previous one
         self._converted: dict[str, str] = {}  # by name, the class of an object that numbers have replaced
@@ -44,14 +46,17 @@ class SharedCreations:
             common: the ids of the module's earlier ones.
             found: the places that it has made per client.
         """
+        replaced = []
         for name, value in created.items():
             opaque = [atom for atom in atoms_of(value, common) if not (is_constant(atom) or is_leaf(atom))]
             if not opaque:
                 continue  # equal to the earlier value, like the first weight of `weight_norm`
             self._new[name] = value
+            replaced.append(name)
             self._flags.add(name, found)
             if any(map(has_weights, opaque)):
                 self._count_weights(name)
+        self.reads.end_turn(replaced)
 
     def add_replacements(self, changes: Iterable[tuple[Place, Any]], common: Container[int]) -> None:
         """``changes`` has the places that a turn has changed and that stay shared, each with its earlier value."""
@@ -91,6 +96,7 @@ class SharedCreations:
 
     def end_step(self, of_clients: Mapping[int, Mapping[str, Any]], num_clients: int) -> None:
         """An object matters if it outlasts a joint step, and not if every turn builds it anew."""
+        self.reads.close()
         if self._converted and num_clients > 1:
             self._warn_of_first_values({name for own in of_clients.values() for name in own})
         kept = {name: value for name, value in self._earlier.items() if name not in self._new}
@@ -99,13 +105,16 @@ class SharedCreations:
             self._flags.warn(name, of_clients.values())
             parts = islice(walk([(0, value)], parts_of), MAX_PARTS)
             if num_clients > 1 and any(is_computed(part) or has_buffers(part) for _, part in parts):
-                warnings.warn(
-                    f"A training step has created {name!r}, which holds computed numbers or class weights and which "
-                    "the clients of a process share. If these come from a minibatch, all clients use one client's. "
-                    "Keep the numbers in an attribute or a buffer, which is per client and saved, and build the object "
-                    "in every step.",
-                    stacklevel=1,
-                )
+                warn_of_computed(name)
+
+
+def warn_of_computed(name: str) -> None:
+    warnings.warn(
+        f"A training step has created {name!r}, which holds computed numbers or class weights and which the clients of "
+        "a process share. If these come from a minibatch, all clients use one client's. Keep the numbers in an "
+        "attribute or a buffer, which is per client and saved, and build any object from them in every step.",
+        stacklevel=1,
+    )
 
 
 def added_layers(module: nn.Module, earlier: Container[int], federated: Iterable[nn.Module]) -> dict[str, Any]:
@@ -160,7 +169,7 @@ def parts_of(_: int, value: Any) -> list[tuple[int, Any]]:
 def is_computed(value: Any) -> bool:
     """Whether a number, or one in a tensor, has more significant digits than a hyperparameter would."""
     numbers, precision = [value] if isinstance(value, float) else [], 2e-7  # a float may come from float32
-    if type(value) is Tensor and value.is_floating_point():
+    if type(value) in (Tensor, nn.Parameter) and value.is_floating_point():
         precision = max(precision, torch.finfo(value.dtype).eps)
         with suppress(RuntimeError):  # such as a sparse tensor, or one that has escaped from vmap
             numbers = value.detach().flatten()[:MAX_ENTRIES].tolist()

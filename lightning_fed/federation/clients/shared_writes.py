@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 from torch import nn
@@ -14,40 +15,60 @@ from lightning_fed.module_state.objects import is_ours
 from lightning_fed.module_state.shared_values import ATTACHED, TORCH_HOOKS, Name, outside_values
 
 STEPS, CHANGES = 3, 2  # the first step may only create a value, and a cache changes once
+SECOND_START = 8  # of the steps that are compared; each later start is twice as late, since a warm-up may end
 
 
 class SharedWrites:
-    """Compares such values before and after the clients' turns of the first joint steps."""
+    """Compares such values before and after the clients' turns of some joint steps."""
 
     def __init__(self, module: nn.Module, num_clients: int, own: Container[int]) -> None:
-        self._module, self._own, self._steps_left = module, own, STEPS if num_clients > 1 else 0
+        self._module, self._own, self._step = module, own, 0
+        self._start = 0 if num_clients > 1 else inf
         self._before: dict[Name, Any] | None = None
         self._changes: Counter[Name] = Counter()
         self._hooked: dict[int, str] = {}  # before the first joint step
+        self._weights: dict[str, nn.Parameter] = {}  # before a compared one
 
     def begin_step(self) -> None:
-        if self._steps_left and self._before is None:
-            self._before = self._values()
-            self._hooked = hooked_layers(self._module) if self._steps_left == STEPS else {}
+        if self._before is None:
+            self._before = self._values() if self._step >= self._start else {}
+            self._weights = dict(self._module.named_parameters()) if self._step >= self._start else {}
+            self._hooked = hooked_layers(self._module) if self._step == self._start == 0 else {}
 
     def end_step(self) -> None:
         if self._before is None:
             return
-        before, self._before, self._steps_left = self._before, None, self._steps_left - 1
+        before, self._before, self._step = self._before, None, self._step + 1
+        if self._step <= self._start:
+            return
         now = {name: value for name, value in self._values().items() if name in before or name[0] == ATTACHED}
         for name in (name for name, value in now.items() if before.get(name) != value):
             is_iterator = isinstance(before.get(name), list)  # a short cycle shows progress only in its first pass
             self._changes[name] += CHANGES if is_iterator else 1
-        if self._steps_left == STEPS - 1:
+        self._warn_of_new_weights()
+        if self._step == 1:
             self._warn_of_guards(before, now)
         if names := [" ".join(name) for name, count in self._changes.items() if count >= CHANGES]:
-            self._steps_left = 0
+            self._start = inf
             rank_zero_warn(
                 f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "
                 "reads such a value, clients affect each other. Keep it in an attribute of the module, which is per "
                 "client unless it is a callback; instead of an iterator, keep a position, and instead of a "
                 "distribution its tensors. IsolationCheck tests whether it matters."
             )
+        elif self._step == self._start + STEPS:
+            self._start, self._changes = max(2 * self._start, SECOND_START), Counter()
+
+    def _warn_of_new_weights(self) -> None:
+        """A frozen parameter that a step creates is shared, unlike a buffer."""
+        earlier, self._weights = self._weights, {}
+        known = {*earlier.values()}
+        for name, weight in self._module.named_parameters():
+            if not (weight.requires_grad or name in earlier or weight in known):
+                from lightning_fed.federation.clients.shared_creations import is_computed, warn_of_computed
+
+                if is_computed(weight):
+                    warn_of_computed(name)
 
     def _warn_of_guards(self, before: dict[Name, Any], now: dict[Name, Any]) -> None:
         """The first joint step is over."""
