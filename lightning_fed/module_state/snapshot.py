@@ -226,8 +226,12 @@ class Snapshot:
         for array, values, name in self._arrays:
             if name is not None and array.nbytes > LARGE_BYTES and name not in usage.written:
                 (usage.constant if array.tobytes() == values.tobytes() else usage.written).add(name)
+        copies = {id(tensor): (data, old) for tensor, data, old, _ in self._tensors if old is not None}
         for tensor, version, name, _ in self._versions:
-            (usage.constant if tensor._version == version else usage.written).add(name)
+            is_same = tensor._version == version
+            if is_same and id(tensor) in copies:  # only values show a write through `.data`; a GPU waits once
+                is_same = torch.equal(*copies[id(tensor)])
+            (usage.constant if is_same else usage.written).add(name)
         usage.constant -= usage.written
         return [tensor for tensor, version, _, copied in self._versions if not copied and tensor._version != version]
 

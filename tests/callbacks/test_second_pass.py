@@ -184,6 +184,21 @@ def test_a_write_to_a_large_frozen_model_is_reported():
     assert sum("assumed constant" in str(warning.message) for warning in caught) == 1
 
 
+def test_a_large_memory_bank_is_written_once_through_its_data():
+    class Remembers(Net):
+        def __init__(self):
+            super().__init__()
+            self.memory = torch.zeros(2**19)
+
+        def training_step(self, batch, batch_idx):
+            self.memory.data[0] += 1
+            return super().training_step(batch, batch_idx)
+
+    module = Remembers()
+    trained(lambda: module, callbacks=[SharpnessAware()])
+    assert module.memory[0] == 12
+
+
 def test_large_values_are_restored_if_written_and_resources_are_left_alone():
     class Writer:
         def __init__(self):
