@@ -13,8 +13,10 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from io import IOBase
 from operator import length_hint
 from queue import Queue
+from threading import Thread
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -30,7 +32,15 @@ from torch.utils.data import Dataset
 from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
-from lightning_fed.module_state.objects import LIBRARIES, closure_of, is_ours, walk
+from lightning_fed.module_state.objects import (
+    LIBRARIES,
+    attributes_of,
+    closure_of,
+    is_ours,
+    is_plain_class,
+    is_plain_object,
+    walk,
+)
 from lightning_fed.module_state.tensor_subclasses import is_variable
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
@@ -97,7 +107,9 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     for path, value in held:
         if id(value) in of_hooks and is_users(type(value).__module__) and not isinstance(value, (nn.Module, Callback)):
             owners[f"{path}.{type(value).__name__}"] = value
-        elif isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers:
+        elif is_unsearched(value) or (
+            isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers
+        ):
             owners[path] = value
         elif isinstance(value, Optimizer) and trained.isdisjoint(map(id, weights := parameters_of(value))):
             # It goes on training the first client's, unless they are parameters, whose `data` are swapped.
@@ -113,6 +125,14 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             is_activation = id(owner) in of_hooks and isinstance(value, Tensor) and value.grad_fn is not None
             if not (key.startswith("_") or key in settings or is_activation):
                 yield (ATTACHED, f"{path}.{key}"), value
+
+
+def is_unsearched(value: Any) -> bool:
+    """Whether it is a dataset or has a lock, as a replay buffer may. What owns a file or a thread only reports."""
+    kind: Any = type(value)
+    if isinstance(value, Dataset) or not is_plain_class(kind) or is_ours(kind):
+        return isinstance(value, Dataset) and not is_ours(kind)
+    return not (is_plain_object(value) or any(isinstance(x, (IOBase, Thread)) for x in attributes_of(value).values()))
 
 
 def is_printed(value: Any) -> bool:

@@ -4,6 +4,7 @@ import array
 import itertools
 import queue
 import random
+import threading
 import warnings
 from fractions import Fraction
 from functools import partial
@@ -27,7 +28,7 @@ from leaking_programs import (
     regression,
 )
 from lightning.fabric.utilities.data import AttributeDict
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed import FedAvgStrategy
 
@@ -120,6 +121,19 @@ def array_of_lists():
     return lists
 
 
+class Replay(Dataset):
+    position = 0
+
+
+class Locked:
+    def __init__(self):
+        self.lock, self.position = threading.Lock(), 0
+
+
+def count(net, x):
+    net.value.position += 1
+
+
 def step_optimizer(net, x):
     (tensor,) = net.value.param_groups[0]["params"]
     tensor.grad = x.mean().expand(1).clone()
@@ -140,6 +154,8 @@ def step_optimizer(net, x):
         (lambda: Fraction(1), lambda net, x: setattr(net, "value", net.value / 2), "value"),
         (frozenset, lambda net, x: setattr(net, "value", net.value | {len(net.value)}), "value"),
         (lambda: slice(1), lambda net, x: setattr(net, "value", slice(net.value.stop + 1)), "value"),
+        (Replay, count, "value.position"),
+        (Locked, count, "value.position"),
         (queue.Queue, lambda net, x: net.value.put(x), "value.unfinished_tasks"),
         (decay, lambda net, x: net.value.step(), "value.last_epoch"),
         (normal, move_mean, "value.loc"),
