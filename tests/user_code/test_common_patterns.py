@@ -3,6 +3,7 @@
 import copy
 import io
 import signal
+from functools import partial
 
 import lightning.pytorch as pl
 import pytest
@@ -68,6 +69,26 @@ class LazyCritic(Adversaries):
 def test_resuming_is_exact(make, tmp_path):
     fitted(make, max_epochs=1).trainer.save_checkpoint(tmp_path / "first.ckpt")
     assert_same(fitted(make, ckpt_path=tmp_path / "first.ckpt"), fitted(make))
+
+
+def test_lazy_layers_resume_under_sam(tmp_path, recwarn):
+    fitted(Lazy, DFedSAMStrategy(num_clients=2), max_epochs=1).trainer.save_checkpoint(path := tmp_path / "first.ckpt")
+    resumed = fitted(Lazy, DFedSAMStrategy(num_clients=2), ckpt_path=path)
+    assert_same(resumed, fitted(Lazy, DFedSAMStrategy(num_clients=2)))
+    assert not [each for each in recwarn if "first step" in str(each.message)]
+
+
+def test_lazy_layers_keep_what_they_have_loaded():
+    def loaded(make):
+        (module := make()).load_state_dict(weights)
+        return module
+
+    def eager():
+        (module := Lazy()).net = nn.Sequential(*(copy.deepcopy(layer) for layer in trained.net))
+        return module
+
+    weights = (trained := fitted(Lazy)).state_dict()
+    assert_same(*(fitted(partial(loaded, make), DFedSAMStrategy(num_clients=2)) for make in (Lazy, eager)))
 
 
 @pytest.mark.parametrize("make", [Lazy, LazyCritic])
