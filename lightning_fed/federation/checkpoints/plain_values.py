@@ -16,6 +16,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from lightning_fed._lightning import rank_zero_warn
+
 _read_number: Any = np.float64().__reduce__()[0]
 _KINDS = {type(np.dtype(kind)) for kind in np.typecodes["AllInteger"] + "?efd"}
 torch.serialization.add_safe_globals([_read_number, np.dtype, *_KINDS])
@@ -53,3 +55,12 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
             f"the file {os.fspath(path)!r} is damaged, or was not written by torch.save ({type(error).__name__}: "
             f"{error}): restore it from a copy."
         ) from error
+
+
+def pickled_as_none(protocol: int) -> tuple[Any, ...]:
+    """The Trainer's ``__reduce_ex__`` while a checkpoint is written. It leads to all clients' data and to processes."""
+    rank_zero_warn(
+        "The checkpoint refers to the Trainer, as through a callback among the saved hyperparameters. It holds None in "
+        "that place."
+    )
+    return type(None), ()

@@ -16,9 +16,9 @@ from lightning_fed._lightning import (
     LightningModule,
     TrainerFn,
 )
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.durable_files import path_of
-from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
+from lightning_fed.federation.checkpoints.plain_values import loads_weights_only, pickled_as_none
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state
 from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
@@ -163,7 +163,8 @@ class StrategyHooks(FederationFacts):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        self._checkpointing.save(self, checkpoint, filepath, storage_options)
+        with Patch(self._connected_module.trainer, "__reduce_ex__", pickled_as_none):
+            self._checkpointing.save(self, checkpoint, filepath, storage_options)
         self.federation.align_parameters()
 
     @override
