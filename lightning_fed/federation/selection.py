@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_fed._lightning import LightningModule, WandbLogger
 from lightning_fed.federation.options import Policy
-from lightning_fed.hub.membership import IDENTITY_VARIABLE, ROSTER_VARIABLE
+from lightning_fed.hub.variables import IDENTITY_VARIABLE, ROSTER_VARIABLE
 
 RUN_AHEAD_PARAMETERS = 2**20  # for smaller models, the memory is not worth the time that checking the steps takes
 

@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_fed.hub.errors import require_extra
+from lightning_fed.hub.variables import IDENTITY_VARIABLE, ROSTER_VARIABLE
 
 if TYPE_CHECKING:
     from lightning_fed.hub.identity import Identity
     from lightning_fed.hub.roster import Roster
 
-ROSTER_VARIABLE = "LIGHTNING_FED_ROSTER"
-IDENTITY_VARIABLE = "LIGHTNING_FED_IDENTITY"
 RUN_FILE_VARIABLE = "LIGHTNING_FED_RUN_FILE"  # in which the launcher finds the run that its site has joined
 STOPPED = "stopped"  # the state of a site whose fit was ended by SIGTERM
 
