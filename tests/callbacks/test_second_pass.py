@@ -149,6 +149,20 @@ def test_the_callback_with_a_vanishing_radius_is_plain_training(make):
     assert_equal(sam, trained(make, accumulate_grad_batches=2))
 
 
+@pytest.mark.filterwarnings("ignore:.*trains clients one by one", "ignore:.*weight_norm.* is deprecated")
+def test_a_recurrent_layer_keeps_no_weight_of_a_failed_vectorized_step():
+    class Normalized(Net):
+        def __init__(self):
+            super().__init__()
+            self.gru = torch.nn.utils.weight_norm(torch.nn.GRU(FEATURES, FEATURES), "weight_hh_l0")
+
+        def training_step(self, batch, batch_idx):
+            return super().training_step([self.gru(batch[0])[0], batch[1]], batch_idx)
+
+    fits = [trained(Normalized, DFedSAMStrategy(num_clients=2, clients_per_step=size)) for size in (1, 2)]
+    torch.testing.assert_close(*fits)
+
+
 def test_vectorized_clients_start_from_the_same_buffers():
     class Centered(Net):
         def __init__(self):

@@ -29,6 +29,7 @@ class ClientView:
         self.local, self.module = local, local.module
         self.tensors = [tensor for rows in local.bank.matrices for tensor in rows.tensors]
         self._places = [places_of(tensor, self.module) for tensor in self.tensors]
+        self._recurrent = [part for part in self.module.modules() if isinstance(part, nn.RNNBase)]
 
     def check_places(self) -> None:
         """Raise CannotVectorize if the module no longer has a tensor under its first name."""
@@ -47,6 +48,8 @@ class ClientView:
         entries: list[tuple[dict[str, Any], str, Any]]
         entries = [(owner, name, tensor) for places, tensor in zip(self._places, tensors) for owner, name in places]
         entries += [(vars(self.module), "client_context", context)] if context else []
+        for layer in self._recurrent:  # it keeps a list of the weights that it has last used
+            entries += [(vars(layer), name, [*vars(layer)[name]]) for name in ("_flat_weights", "_flat_weight_refs")]
         originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
         logged: list[LogCall] = []
         tags = [{name: x if is_constant(x) else Unreadable() for name, x in vars(own).items()} for own in self.tensors]
