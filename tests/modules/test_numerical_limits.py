@@ -96,8 +96,9 @@ def test_f_distill_warns_if_a_batch_is_too_small_for_its_ratios():
 def test_the_warm_up_of_f_distill_ends_although_clients_are_sampled_rarely():
     module = FDistill(DiffusionTraining(unet_config()), ratio={"warmup": 2}, student_every=2)
     strategy = FedAvgStrategy(num_clients=24, cohort_size=1, local_steps=2, seed=0)
-    with pytest.warns(UserWarning, match="normalized over"):
+    with pytest.warns(UserWarning, match="normalized over") as caught:
         silent_trainer(strategy, max_epochs=3).fit(module, batches(96))
+    assert not [each for each in caught if "last_step" in str(each.message)]
     assert (module.ratio.bin_means != 1).any()
 
 

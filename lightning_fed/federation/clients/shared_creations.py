@@ -22,7 +22,7 @@ from lightning_fed.federation.clients.creation_flags import CreationFlags
 from lightning_fed.federation.clients.foreign_reads import ForeignReads
 from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.values import atoms_of, is_constant, is_data, is_leaf
-from lightning_fed.module_state.objects import closure_of, walk
+from lightning_fed.module_state.objects import closure_of, is_ours, walk
 
 MAX_PARTS, MAX_ENTRIES = 200, 16  # that are searched of an object, and of a tensor
 
@@ -49,8 +49,8 @@ class SharedCreations:
         replaced = []
         for name, value in created.items():
             opaque = [atom for atom in atoms_of(value, common) if not (is_constant(atom) or is_leaf(atom))]
-            if not opaque:
-                continue  # equal to the earlier value, like the first weight of `weight_norm`
+            if all(is_ours(type(atom)) for atom in opaque):
+                continue  # equal to the earlier value, like the first weight of `weight_norm`; or a record for monitors
             self._new[name] = value
             replaced.append(name)
             self._flags.add(name, found)
