@@ -12,6 +12,7 @@ from gpu.training import BY_FAMILY, Net, SaveAfter, strategy
 from lightning.pytorch.callbacks import BaseFinetuning, LambdaCallback
 from ranks import run_ranks
 from torch import nn
+from torch.ao import quantization
 from torch.utils.data import DataLoader, random_split
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
@@ -445,6 +446,48 @@ class Centered(Net):
 @pytest.mark.parametrize("name", ["fedavg", "dfedsam", "econtrol"])
 def test_a_buffer_that_the_first_step_shapes_is_averaged(name, in_place):
     assert_same(fit(lambda: Centered(0, in_place), strategy(name)), fit(lambda: Centered(FEATURES), strategy(name)))
+
+
+def fit_after_a_sanity_check(make, chosen, devices=1):
+    torch.manual_seed(0)
+    trainer = silent_trainer(chosen, devices, precision="64-true", max_epochs=3, num_sanity_val_steps=2)
+    trainer.fit(module := make().double(), DataLoader(samples(32), 4), DataLoader(samples(8), 4))
+    return module
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("name", ["fedavg", "dfedsam", "econtrol"])
+def test_so_is_one_that_the_sanity_check_shapes(name, in_place):
+    makers = lambda: Centered(0, in_place), lambda: Centered(FEATURES)
+    assert_same(*(fit_after_a_sanity_check(make, strategy(name)) for make in makers))
+
+
+def warnings_of_a_sanity_check_on_two_ranks():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        fit_after_a_sanity_check(Centered, strategy("fedavg"), 2)
+    return [str(each.message) for each in caught]
+
+
+@pytest.mark.integration
+def test_ranks_that_shape_it_from_their_own_samples_get_a_warning():
+    first, _ = run_ranks(2, warnings_of_a_sanity_check_on_two_ranks)
+    assert sum("has shaped the buffer 'center'" in text for text in first) == 1
+    assert not [text for text in first if "each client keeps its own instead" in text]
+
+
+@pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated", "ignore:Please use quant_min")
+@pytest.mark.parametrize("version", [0, 1], ids=["observer", "fused"])
+def test_quantization_aware_training_with_a_sanity_check_equals_plain_lightning(version):
+    def fitted(chosen):
+        torch.manual_seed(0)
+        (module := Net(norm=False)).net.qconfig = quantization.get_default_qat_qconfig("fbgemm", version)
+        quantization.prepare_qat(module.net, inplace=True)
+        trainer = silent_trainer(chosen, max_epochs=2, num_sanity_val_steps=2)
+        trainer.fit(module, DataLoader(samples(16), 4), DataLoader(samples(8), 4))
+        return module
+
+    assert_same(fitted(FedAvgStrategy(num_clients=1, optimizer_state="keep")), fitted("auto"), 1e-6)
 
 
 def test_a_resumed_fit_computes_with_buffers_at_the_same_alignment(tmp_path):

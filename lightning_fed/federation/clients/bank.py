@@ -321,10 +321,15 @@ class ClientBank:
                 rows.bind_row(slot)
         self.bound = client
         self.own.bind(client)
-        for buffers in self._module_buffers if self.own.has_turn else ():
-            buffers.protect_first_step()
+        if self.own.has_turn:
+            self.protect_buffers()
         self.training.bind(client)
         self.rows.align()
+
+    def protect_buffers(self) -> None:
+        """Until the next :meth:`absorb`, a first forward pass may resize buffers in place."""
+        for buffers in self._module_buffers:
+            buffers.protect_first_step()
 
     @contextmanager
     def without_traces(self) -> Iterator[None]:

@@ -23,8 +23,8 @@ OF_TORCH = {*vars(nn.Module())}
 class ModuleBuffers:
     """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them.
 
-    A buffer that a hook has resized is common to all clients, and one that a step has resized is per client. Its
-    columns stay in the rows, unused.
+    A buffer that a hook has resized is common to all clients, and one that a step has resized is per client. So is
+    one that was resized before the first step, which changes it. Its columns stay in the rows, unused.
 
     Args:
         module: the user's.
@@ -48,6 +48,8 @@ class ModuleBuffers:
         self._module, self._layers = module, {*module.modules()}
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
+        self._shaped: dict[int, Tensor] | None = {}  # by slot, copies of those resized before the first joint step
+        self._has_trained = False  # a rank may be idle at first
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
@@ -94,7 +96,7 @@ class ModuleBuffers:
             self._views[number], buffer.data = buffer.data, buffer.data.clone()
 
     def end_step(self) -> None:
-        self._may_resize_in_place = False
+        self._may_resize_in_place, self._shaped = False, None if self._has_trained else self._shaped
 
     def take_back(self, path: str, shape: Sequence[int], values: Sequence[Tensor]) -> None:
         """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
@@ -118,6 +120,7 @@ class ModuleBuffers:
             ValueError: for another change of shape, or a client's change of a buffer that a hook has resized.
         """
         kept = []
+        self._has_trained |= may_keep
         while self._views:
             number, view = self._views.popitem()
             owner, name, buffer = self._slots[number]
@@ -141,10 +144,15 @@ class ModuleBuffers:
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
             elif may_resize:
+                if self._shaped is not None and self._resized.get(number) != mark(current):
+                    self._shaped[number] = current.detach().clone()
                 self._resized[number] = mark(current)
-            elif may_keep and number not in self._resized:
-                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), buffer.clone()))
-            elif self._resized.get(number) != mark(current):
+            elif self._resized.get(number) == mark(current):
+                continue
+            elif may_keep and (number not in self._resized or number in (self._shaped or ())):
+                old = self._take_shaped(number) if number in self._resized else buffer.clone()
+                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), old))
+            else:
                 raise ValueError(
                     f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
                     f"{list(buffer.shape)} at the start of the fit and is {list(current.shape)} now. Only buffers of "
@@ -152,6 +160,18 @@ class ModuleBuffers:
                     "or register it with persistent=False to give each client its own."
                 )
         return kept
+
+    def _take_shaped(self, number: int) -> Tensor:
+        """The value from which this rank's clients start."""
+        assert self._shaped is not None
+        if torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1:
+            rank_zero_warn(
+                f"Before the first step, the sanity check or a hook has shaped the buffer {self.paths[number]!r}, and "
+                "clients start from their own rank's values. If these come from data, the result depends on the "
+                "number of ranks: set num_sanity_val_steps=0."
+            )
+        del self._resized[number]
+        return self._shaped.pop(number)
 
 
 def replace_resized(owner: nn.Module, name: str, buffer: Tensor, shape: torch.Size) -> None:

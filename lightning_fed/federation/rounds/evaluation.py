@@ -89,6 +89,8 @@ class Evaluation:
             # has no bank.
             is_noticed = not self.federation.has_bank or self.federation.num_clients == 1
             is_split = self._splits_global_values
+            if is_first := self.federation.has_bank and self.module.trainer.sanity_checking:
+                self.federation.bank.protect_buffers()
             with (
                 nullcontext() if is_noticed else self.federation.bank.own.unnoticed(),
                 self._global_values.step(owner, suffix) if is_split and owner is not None else nullcontext(),
@@ -96,6 +98,8 @@ class Evaluation:
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
+            if is_first:
+                self.federation.bank.absorb()
             self._end_global_step(batch)
         elif evaluate == "both":
             self._skip_turn(partial(step, batch, *args, **kwargs), args)
