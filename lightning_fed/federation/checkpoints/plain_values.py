@@ -46,7 +46,7 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
             f"The file {os.fspath(path)!r} contains an object of type {name}, and loading it could run code. If you "
             f"trust the file, call torch.serialization.add_safe_globals([{name}]) first, or pass weights_only=False "
             "beside the Trainer's ckpt_path. To avoid this, pass only numbers, strings and lists to "
-            "save_hyperparameters."
+            "save_hyperparameters, and keep nothing else in the state of schedulers and callbacks."
         ) from None
     except Exception as error:  # damaged bytes lead torch to errors of all kinds, also to places before the file
         if isinstance(error, OSError) and error.errno != EINVAL:
