@@ -122,6 +122,30 @@ def test_a_rate_formula_without_a_length(factor):
     assert count_warnings("warm-up or early decay", Formula(factor, 1)) == 0
 
 
+class ByFractionalEpoch(Formula):
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer.param_groups[0]["lr"] = 0.01 * self.factor((epoch + batch_idx / self.length) / 4)
+        optimizer.step(closure=optimizer_closure)
+
+
+@pytest.mark.parametrize("factor", [FORMULAS["linear"], FORMULAS["cosine"], lambda done: done])
+@pytest.mark.parametrize("clients", [1, CLIENTS])
+def test_a_rate_by_the_fraction_of_an_epoch_of_all_clients(factor, clients):
+    assert count_warnings("skips a part", ByFractionalEpoch(factor, clients * STEPS // 2)) == (clients > 1)
+
+
+def test_a_scheduler_sized_for_a_loader_that_drops_fewer_samples_than_the_clients():
+    class Decays(Net):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.01)
+            scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 3 * len(data))
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    data = DataLoader(TensorDataset(x := torch.randn(60, FEATURES), x[:, :1]), 8, drop_last=True)
+    with pytest.warns(match="length of CosineAnnealingLR does not match the 6 Trainer steps"):
+        silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=3).fit(Decays(), data)
+
+
 class WarmingUp(Net):
     def __init__(self, length):
         super().__init__()

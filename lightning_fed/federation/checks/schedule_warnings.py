@@ -18,12 +18,15 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
+from lightning_fed.step_watchers.rate_jumps import watch_rate_jumps
 
 
 def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable[[], bool], patches: Patches) -> None:
     """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
     sampler, epochs = federation.sampler, trainer.max_epochs or -1
     was_sized = is_sized()
+    if federation.num_clients > 1:
+        watch_rate_jumps(trainer, partial(pooled_steps, federation, 1), patches)
     if federation.num_clients == 1 or epochs < 0:
         return
     is_known = step_schedulers(trainer) and (was_sized or federation.policy.schedule_by == "client_steps")
@@ -89,10 +92,11 @@ def step_schedulers(trainer: Trainer) -> list[Any]:
 
 
 def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
-    """Bounds of ``epochs * len(loader)``: the clients' full minibatches, and all of their minibatches."""
+    """Bounds of ``epochs * len(loader)``: for one loader of all data, or one for each client."""
     sizes, work = federation.sampler.sizes, federation.sampler.work
-    most = epochs * math.ceil(sum(map(work.batches_per_pass, sizes)) / work.accumulate)
-    return min(most, epochs * (sum(sizes) // work.client_batch_size // work.accumulate)), most
+    of_clients = math.ceil(sum(map(work.batches_per_pass, sizes)) / work.accumulate)
+    of_all = sum(sizes) // work.client_batch_size // work.accumulate  # the larger one with drop_last
+    return epochs * min(of_clients, of_all), epochs * max(of_clients, of_all)
 
 
 def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
