@@ -462,6 +462,41 @@ def test_so_is_one_that_the_sanity_check_shapes(name, in_place):
     assert_same(*(fit_after_a_sanity_check(make, strategy(name)) for make in makers))
 
 
+@pytest.mark.parametrize("write", [lambda buffer: buffer, lambda buffer: buffer.data], ids=["in place", "data"])
+def test_a_buffer_that_an_epoch_hook_has_resized_is_each_clients_own_once_steps_change_it(write, tmp_path):
+    class Counts(Net):
+        def __init__(self, persistent=True):
+            super().__init__()
+            self.register_buffer("counts", torch.zeros(0), persistent)
+
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                self.counts = torch.ones(2, dtype=torch.float64)
+
+        def on_load_checkpoint(self, checkpoint):
+            self.counts = torch.zeros_like(checkpoint["state_dict"]["counts"])
+
+        def training_step(self, batch, batch_idx):
+            write(self.counts).add_(batch[0][0, 0].abs())
+            return super().training_step(batch, batch_idx) / (1 + self.counts.sum())
+
+    with pytest.warns(match="'counts' was registered, replaced or reshaped"):
+        whole = fit(Counts, strategy("fedavg"))
+        fit(Counts, strategy("fedavg"), max_epochs=2).trainer.save_checkpoint(tmp_path / "a.ckpt")
+        assert_same(whole, fit(Counts, strategy("fedavg"), resume=tmp_path / "a.ckpt"))
+    assert_same(whole.net, fit(lambda: Counts(False), strategy("fedavg")).net)
+
+
+def test_an_unused_empty_buffer_keeps_its_shape_after_a_failed_vectorized_step(recwarn):
+    def make():
+        (module := Net(norm=False)).register_buffer("empty", torch.zeros(0))
+        module.net.register_forward_hook(lambda _, __, y: y * (1 + y.sum().item() * 0))  # which cannot be vectorized
+        return module
+
+    assert fit(make, FedAvgStrategy(num_clients=3, clients_per_step=3)).empty.shape == (0,)
+    assert not [each for each in recwarn if "'empty'" in str(each.message)]
+
+
 def warnings_of_a_sanity_check_on_two_ranks():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -139,7 +139,7 @@ class ClientBank:
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
         self.infinite_entries = InfiniteEntries(self.consensus[1])
         self._rates: tuple[list[float], Tensor] | None = None
-        self._bindable = [rows for rows in self.matrices if rows.width]
+        self._bindable = [rows for rows in self.matrices if rows.tensors]
 
     def _tensors(self) -> list[Tensor]:
         return [tensor for rows in self.matrices for tensor in rows.tensors]
@@ -458,6 +458,8 @@ class ClientBank:
             is_own = self.own.has_turn or (self.bound is not None and len(self.clients) == 1 and self.own.keeps)
             for place, old in buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and is_own):
                 self.own.add_place(place, old, {self.bound or 0: place.get()})
+            self.own.detector.is_stale |= buffers.has_new_tensors
+            buffers.has_new_tensors = False
         if self.bound is None:
             self._absorb_into_consensus()
         for rows in self._bindable:

@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.places import Place
@@ -23,8 +23,8 @@ OF_TORCH = {*vars(nn.Module())}
 class ModuleBuffers:
     """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them.
 
-    A buffer that a hook has resized is common to all clients, and one that a step has resized is per client. So is
-    one that was resized before the first step, which changes it. Its columns stay in the rows, unused.
+    A buffer that a hook has resized is common to all clients, until a step changes it. Then it is per client, like
+    one that a step has resized. Its columns stay in the rows, unused.
 
     Args:
         module: the user's.
@@ -33,6 +33,9 @@ class ModuleBuffers:
         shapes: by name, the shapes of buffers at the start of the fit that is resumed.
         replaced: its :meth:`replaced` buffers, whose columns stay unused too.
         saved: its :attr:`paths`.
+
+    Attributes:
+        has_new_tensors: a hook has resized a buffer, which the search for per-client state has yet to find.
     """
 
     def __init__(
@@ -48,8 +51,7 @@ class ModuleBuffers:
         self._module, self._layers = module, {*module.modules()}
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
-        self._shaped: dict[int, Tensor] | None = {}  # by slot, copies of those resized before the first joint step
-        self._has_trained = False  # a rank may be idle at first
+        self.has_new_tensors = False
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
@@ -96,14 +98,19 @@ class ModuleBuffers:
             self._views[number], buffer.data = buffer.data, buffer.data.clone()
 
     def end_step(self) -> None:
-        self._may_resize_in_place, self._shaped = False, None if self._has_trained else self._shaped
+        self._may_resize_in_place = False
 
     def take_back(self, path: str, shape: Sequence[int], values: Sequence[Tensor]) -> None:
         """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
         owner, name, buffer = self._slots[number := self.paths.index(path)]
         owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
         self._slots[number], self._shapes[number] = (owner, name, buffer), buffer.shape
-        self._resized.pop(number, None)
+        if self._resized.pop(number, None) and distributed.is_initialized() and distributed.get_world_size() > 1:
+            rank_zero_warn(
+                f"The sanity check or a hook has shaped the buffer {path!r}, and clients have started from their own "
+                "rank's values. If these come from data, the result depends on the number of ranks: set "
+                "num_sanity_val_steps=0."
+            )
 
     def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
         """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row.
@@ -117,10 +124,9 @@ class ModuleBuffers:
             The place and the earlier value of each buffer that the client keeps.
 
         Raises:
-            ValueError: for another change of shape, or a client's change of a buffer that a hook has resized.
+            ValueError: for another change of shape, or for a client's change that it may not keep.
         """
         kept = []
-        self._has_trained |= may_keep
         while self._views:
             number, view = self._views.popitem()
             owner, name, buffer = self._slots[number]
@@ -143,16 +149,12 @@ class ModuleBuffers:
                     keep_old_values(buffer, owner._buffers, *map(vars, {owner, self._module}))
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
-            elif may_resize:
-                if self._shaped is not None and self._resized.get(number) != mark(current):
-                    self._shaped[number] = current.detach().clone()
+            elif may_resize or (may_keep and number in self._resized):  # the search finds what a step has changed
+                self.has_new_tensors |= may_resize and self._resized.get(number) != mark(current)
                 self._resized[number] = mark(current)
-            elif self._resized.get(number) == mark(current):
-                continue
-            elif may_keep and (number not in self._resized or number in (self._shaped or ())):
-                old = self._take_shaped(number) if number in self._resized else buffer.clone()
-                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), old))
-            else:
+            elif may_keep:
+                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), buffer.clone()))
+            elif self._resized.get(number) != mark(current):
                 raise ValueError(
                     f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
                     f"{list(buffer.shape)} at the start of the fit and is {list(current.shape)} now. Only buffers of "
@@ -160,18 +162,6 @@ class ModuleBuffers:
                     "or register it with persistent=False to give each client its own."
                 )
         return kept
-
-    def _take_shaped(self, number: int) -> Tensor:
-        """The value from which this rank's clients start."""
-        assert self._shaped is not None
-        if torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1:
-            rank_zero_warn(
-                f"Before the first step, the sanity check or a hook has shaped the buffer {self.paths[number]!r}, and "
-                "clients start from their own rank's values. If these come from data, the result depends on the "
-                "number of ranks: set num_sanity_val_steps=0."
-            )
-        del self._resized[number]
-        return self._shaped.pop(number)
 
 
 def replace_resized(owner: nn.Module, name: str, buffer: Tensor, shape: torch.Size) -> None:
