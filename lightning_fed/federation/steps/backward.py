@@ -3,30 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.steps.dense_gradients import make_dense, make_sparse
-from lightning_fed.federation.steps.direct_calls import backpropagate, call_closure, loss_and_extra
+from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
 from lightning_fed.federation.steps.replicas import average_over_replicas
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
-from lightning_fed.second_pass import random_state, restore_random_state
 
-if TYPE_CHECKING:  # only a second pass needs it
+if TYPE_CHECKING:  # only a second pass needs them
+    from lightning_fed.federation.steps.manual_replay import ManualReplay
     from lightning_fed.sharpness.replay import Recording, Replay
-
-
-class Reached(BaseException):
-    """Ends a repeated manual step after the wanted backward pass. ``except Exception`` must not catch it."""
 
 
 class FirstPass(NamedTuple):
@@ -99,6 +94,8 @@ class Backward:
 
     def record(self, step: Callable[[], Any], batch: Any) -> Any:
         """Run a ``training_step`` so that the rule can repeat it."""
+        from lightning_fed.federation.steps.manual_replay import ManualReplay
+
         is_manual = not self._module.automatic_optimization
         replay = self._replay = self._replay or self._new_replay()
         is_first = not (self.part.index or self._federation.turns[self.part.client])
@@ -129,7 +126,7 @@ class Backward:
             bank.training.clear_gradients()
             backward()
             self._finish()
-            raise Reached
+            manual.leave()
         if self.rule is None or self.is_repeating():
             loss = backward()
             if self.rule is None and not self.is_plain:
@@ -232,60 +229,3 @@ def with_copied_tensors(output: Any) -> Any:
     if type(output) is dict:
         return {name: with_copied_tensors(value) for name, value in output.items()}
     return output.clone() if isinstance(output, Tensor) else output
-
-
-class ManualReplay:
-    """Repeats a ``training_step`` with manual optimization from inside its first pass.
-
-    Such a step returns no loss, so all of it runs again, up to the backward pass whose gradient is wanted. Optimizers
-    do not step then: each step is replaced by its recorded result, so every line sees the weights that it first saw.
-    """
-
-    def __init__(self, replay: Replay, step: Callable[[], Any], recording: Recording) -> None:
-        self._replay, self._step, self._recording, self._module = replay, step, recording, replay.module
-        self._progress = self._module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
-        self._global_step = self._progress.completed
-        self._results: list[tuple[list[Tensor], dict[str, Any]]] = []
-        self._passes = self._repeated_passes = 0
-        self.is_repeating = False
-
-    def count_backward(self) -> bool:
-        """Count a backward pass, and tell whether it is the one that is being repeated."""
-        self._passes += not self.is_repeating
-        self._repeated_passes += self.is_repeating
-        return self.is_repeating and self._repeated_passes == self._passes
-
-    def record_step(self) -> None:
-        """An optimizer has stepped in the first pass."""
-        self._results.append((self._replay.copy_weights(), random_state(self._module)))
-
-    def replay_step(self, closure: Any = None, **kwargs: Any) -> Any:
-        """Replaces an optimizer's ``step`` in the second pass."""
-        loss = call_closure(closure)
-        if (result := next(self._remaining, None)) is not None:
-            self._set_weights(result[0])
-            restore_random_state(result[1])
-        return loss
-
-    def _replay_counted_step(self, *args: Any, **kwargs: Any) -> Any:
-        loss = self.replay_step(*args, **kwargs)
-        self._progress.completed += 1
-        return loss
-
-    def repeat(self, rule: str) -> None:
-        """Run the step again up to its latest backward pass."""
-        with Patches() as undo, suppress(Reached), torch.enable_grad():
-            undo.callback(torch.clear_autocast_cache)
-            undo.callback(setattr, self._progress, "completed", self._progress.completed)
-            undo.callback(setattr, self, "is_repeating", False)
-            self._set_weights = undo.enter_context(self._replay.rewound(self._recording))
-            self._remaining, self._repeated_passes, self.is_repeating = iter(self._results), 0, True
-            self._progress.completed = self._global_step
-            for wrapper in self._module.trainer.strategy._lightning_optimizers:  # which would call hooks
-                undo.set(wrapper, "step", self._replay_counted_step)
-            self._step()
-            raise RuntimeError(
-                f"{type(self._module).__name__}.training_step has called manual_backward {self._passes} times, but "
-                f"fewer times when {rule} repeated the step on the same minibatch. Make the number of calls depend "
-                "only on the minibatch and batch_idx."
-            )
