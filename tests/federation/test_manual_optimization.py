@@ -217,7 +217,7 @@ def test_a_backward_pass_that_it_cannot_see_is_refused() -> None:
         trained(Direct())
 
 
-def test_a_step_that_differs_when_it_runs_again_is_refused() -> None:
+def test_a_backward_pass_that_the_second_pass_leaves_out_uses_the_first_gradient() -> None:
     class Moody(Manual):
         calls = 0
 
@@ -226,8 +226,12 @@ def test_a_step_that_differs_when_it_runs_again_is_refused() -> None:
             if Moody.calls % 2:
                 super().manual_backward(loss, *args, **kwargs)
 
-    with pytest.raises(RuntimeError, match=r"Moody\.training_step has called manual_backward 1 times, but fewer"):
-        trained(Moody())
+    with pytest.warns(match=r"Moody\.training_step has called manual_backward 1 times, but fewer.* unperturbed"):
+        torch.manual_seed(0)
+        rows, *_ = trained(Moody())
+    torch.manual_seed(0)
+    plain = DFedSAMStrategy("ring", rho=0.0, num_clients=3, optimizer_state="keep")
+    np.testing.assert_array_equal(rows, trained(Manual(), plain)[0])
 
 
 class CountsItsSteps(PastLightning):

@@ -17,7 +17,7 @@ from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.steps.dense_gradients import make_dense, make_sparse
 from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
 from lightning_fed.federation.steps.replicas import average_over_replicas
-from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
+from lightning_fed.federation.steps.rules import LocalGradient, LocalRule, SharpnessAwareRule
 
 if TYPE_CHECKING:  # only a second pass needs them
     from lightning_fed.federation.steps.manual_replay import ManualReplay
@@ -81,6 +81,11 @@ class Backward:
     def is_repeating(self) -> bool:
         """Whether a step with manual optimization is running for the second time."""
         return self.manual is not None and self.manual.is_repeating
+
+    @property
+    def _may_fall_back(self) -> bool:
+        """Whether the first gradient can stand in for a second one, for which no other rank waits."""
+        return isinstance(self.rule, SharpnessAwareRule) and not self.has_replicas
 
     def _frozen_in_rows(self) -> set[nn.Parameter]:
         """Beside a fine-tuning callback, rows also hold frozen parameters, such as a teacher's."""
@@ -157,9 +162,12 @@ class Backward:
         if manual is None and self.rule._covers_window:
             for parameter in self.untrained():  # SAM perturbs what the optimizer holds, as without a federation
                 parameter.grad = None
+        first = [parameter.grad for parameter in bank.parameters] if manual else []
         # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
         with torch.autograd._unsafe_preserve_version_counter(tuple(bank.parameters) if manual else ()):
             self.rule.after_backward(LocalGradient(clients, bank.rows.bound, bank.parameters, recompute_at_row))
+        for parameter, gradient in zip(bank.parameters, first) if manual and manual.has_missed else ():
+            parameter.grad = gradient
         bank.sync()
         bank.rows.align()
         for parameter, earlier in zip(bank.parameters, accumulated):
@@ -207,7 +215,7 @@ class Backward:
         bank.training.clear_gradients()
         bank.own.hooks.begin_pass(bank.bound, is_repeated=True)
         if self.manual is not None:
-            self.manual.repeat(type(self.rule).__name__)
+            self.manual.repeat(type(self.rule).__name__, self._may_fall_back)
         for number, (step, recording, seed, weight) in enumerate(window if self.manual is None else ()):
             assert self._replay is not None
             with self._replay.rewound(recording), Patch(self, "is_second", True), Patch(self, "weight", weight):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -32,7 +33,7 @@ class ManualReplay:
         self._global_step = self._progress.completed
         self._results: list[tuple[list[Tensor], dict[str, Any]]] = []
         self._passes = self._repeated_passes = 0
-        self.is_repeating = False
+        self.is_repeating = self.has_missed = False
 
     def count_backward(self) -> bool:
         """Count a backward pass, and tell whether it is the one that is being repeated."""
@@ -61,8 +62,13 @@ class ManualReplay:
         self._progress.completed += 1
         return loss
 
-    def repeat(self, rule: str) -> None:
-        """Run the step again up to its latest backward pass."""
+    def repeat(self, rule: str, may_miss: bool) -> None:
+        """Run the step again up to its latest backward pass, and set :attr:`has_missed` if it does not get there.
+
+        Raises:
+            RuntimeError: in that case, unless ``may_miss``.
+        """
+        self.has_missed = False
         with Patches() as undo, suppress(Reached), torch.enable_grad():
             undo.callback(torch.clear_autocast_cache)
             undo.callback(setattr, self._progress, "completed", self._progress.completed)
@@ -73,8 +79,12 @@ class ManualReplay:
             for wrapper in self._module.trainer.strategy._lightning_optimizers:  # which would call hooks
                 undo.set(wrapper, "step", self._replay_counted_step)
             self._step()
-            raise RuntimeError(
+            self.has_missed = True
+        if self.has_missed:
+            problem = (
                 f"{type(self._module).__name__}.training_step has called manual_backward {self._passes} times, but "
-                f"fewer times when {rule} repeated the step on the same minibatch. Make the number of calls depend "
-                "only on the minibatch and batch_idx."
+                f"fewer times when {rule} repeated the step on the same minibatch"
             )
+            if not may_miss:
+                raise RuntimeError(f"{problem}. Make the number of calls depend only on the minibatch and batch_idx.")
+            warnings.warn(f"{problem}. Such a call uses the unperturbed gradient.", stacklevel=1)
