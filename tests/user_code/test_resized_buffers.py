@@ -1,4 +1,6 @@
-"""An epoch hook may give a persistent buffer another shape, as memory banks do, and steps may not change it then."""
+"""An epoch hook may give a persistent buffer another shape, as memory banks do."""
+
+from functools import partial
 
 import pytest
 import torch
@@ -7,7 +9,7 @@ from module_zoo import FEATURES, Net
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import FedAvgStrategy, GossipStrategy, client_models
+from lightning_fed import FedAvgStrategy, GossipStrategy, UserLevelPrivacy, client_models
 
 X = torch.randn(16, FEATURES, generator=torch.Generator().manual_seed(0))
 
@@ -49,13 +51,38 @@ def test_an_epoch_hook_builds_a_memory_bank_of_all_clients(strategy, size):
 
 
 @pytest.mark.parametrize("change", [lambda bank: torch.cat([bank, X]), lambda bank: bank.add_(1)])
-def test_a_step_that_changes_a_resized_buffer_is_rejected(change):
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, GossipStrategy])
+def test_a_resized_buffer_that_steps_change_is_per_client(change, strategy, tmp_path):
     class Changes(MemoryBank):
         def on_train_batch_end(self, *_):
             self.bank = change(self.bank) if self.current_epoch else self.bank
 
+    def unsaved():
+        (module := Changes()).register_buffer("bank", module.bank, persistent=False)
+        return module
+
+    with pytest.warns(match="'bank' was registered, replaced or reshaped during the fit, so it is not averaged"):
+        whole = fit(Changes, strategy, epochs=4)
+        fit(Changes, strategy, epochs=2).trainer.save_checkpoint(path := tmp_path / "first.ckpt")
+        resumed = fit(Changes, strategy, epochs=4, ckpt_path=path)
+    torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(fit(unsaved, strategy, epochs=4).net.state_dict(), whole.net.state_dict())
+
+
+def test_privacy_rejects_that():
+    class Changes(Net):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("bank", torch.zeros(0))
+
+        def on_train_start(self):
+            self.bank = torch.zeros(2)
+
+        def on_train_batch_end(self, *_):
+            self.bank += 1
+
     with pytest.raises(ValueError, match=r"buffer 'bank' of Changes.*persistent=False"):
-        fit(Changes, FedAvgStrategy)
+        fit(Changes, partial(FedAvgStrategy, privacy=UserLevelPrivacy(1.0, 1.0, 1e-5), weighting="uniform"))
 
 
 @pytest.mark.parametrize(("strategy", "size"), [(FedAvgStrategy, 0), (GossipStrategy, 3)])

@@ -9,7 +9,7 @@ import pytest
 import torch
 from federations import CLASSES, FEATURES, clients, samples, silent_trainer
 from gpu.training import BY_FAMILY, Net, SaveAfter, strategy
-from lightning.pytorch.callbacks import BaseFinetuning, LambdaCallback
+from lightning.pytorch.callbacks import BaseFinetuning, LambdaCallback, ModelCheckpoint
 from ranks import run_ranks
 from torch import nn
 from torch.ao import quantization
@@ -448,10 +448,10 @@ def test_a_buffer_that_the_first_step_shapes_is_averaged(name, in_place):
     assert_same(fit(lambda: Centered(0, in_place), strategy(name)), fit(lambda: Centered(FEATURES), strategy(name)))
 
 
-def fit_after_a_sanity_check(make, chosen, devices=1):
+def fit_after_a_sanity_check(make, chosen, devices=1, resume=None, **settings):
     torch.manual_seed(0)
-    trainer = silent_trainer(chosen, devices, precision="64-true", max_epochs=3, num_sanity_val_steps=2)
-    trainer.fit(module := make().double(), DataLoader(samples(32), 4), DataLoader(samples(8), 4))
+    trainer = silent_trainer(chosen, devices, precision="64-true", max_epochs=3, num_sanity_val_steps=2, **settings)
+    trainer.fit(module := make().double(), DataLoader(samples(32), 4), DataLoader(samples(8), 4), ckpt_path=resume)
     return module
 
 
@@ -460,6 +460,16 @@ def fit_after_a_sanity_check(make, chosen, devices=1):
 def test_so_is_one_that_the_sanity_check_shapes(name, in_place):
     makers = lambda: Centered(0, in_place), lambda: Centered(FEATURES)
     assert_same(*(fit_after_a_sanity_check(make, strategy(name)) for make in makers))
+
+
+def test_that_fit_resumes_within_its_first_round(tmp_path):
+    class Loads(Centered):
+        def on_load_checkpoint(self, checkpoint):
+            self.center = torch.empty_like(checkpoint["state_dict"]["center"])
+
+    saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
+    whole = fit_after_a_sanity_check(Loads, FedAvgStrategy(num_clients=2), callbacks=[saves], enable_checkpointing=True)
+    assert_same(whole, fit_after_a_sanity_check(Loads, FedAvgStrategy(num_clients=2), resume=tmp_path / "step=1.ckpt"))
 
 
 @pytest.mark.parametrize("write", [lambda buffer: buffer, lambda buffer: buffer.data], ids=["in place", "data"])

@@ -204,7 +204,8 @@ class ClientBank:
 
     def replaced_buffers(self, or_resized: bool = True) -> list[str]:
         """Those whose columns are outdated, as after a hook has replaced a loss."""
-        return [path for kind in self._module_buffers for path in kind.replaced({*self.parameters}, or_resized)]
+        trained, own = {*self.parameters}, self.own.places
+        return [path for kind in self._module_buffers for path in kind.replaced(trained, or_resized, own)]
 
     def columns(self, patterns: Sequence[str]) -> list[slice]:
         """Where the shared parameters that some patterns name are in a row; neighbours are one slice.

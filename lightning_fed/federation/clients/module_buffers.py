@@ -51,6 +51,7 @@ class ModuleBuffers:
         self._module, self._layers = module, {*module.modules()}
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
+        self._of_hooks: set[int] = set()  # those of them that were not loaded so
         self.has_new_tensors = False
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
@@ -84,13 +85,17 @@ class ModuleBuffers:
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
 
-    def replaced(self, trained: set[Any], or_resized: bool) -> list[str]:
+    def replaced(self, trained: set[Any], or_resized: bool, per_client: Container[str]) -> list[str]:
         """The paths of those that have left the module. A layer with ``trained`` parameters is going to return."""
         parts = {*self._module.modules()}
         for layer in self._layers - parts:
             parts.update(() if trained.isdisjoint(layer.parameters()) else layer.modules())
         gone = {index for index, (at, name, _) in enumerate(self._slots) if at not in parts or name not in at._buffers}
-        return [self.paths[number] for number in sorted(gone.union(self._resized if or_resized else ()))]
+        for number in self._resized.keys() - gone if or_resized else ():
+            owner, name, buffer = self._slots[number]
+            may_return = self.paths[number] in per_client and getattr(getattr(owner, name), "shape", 0) != buffer.shape
+            gone.update(() if may_return else [number])  # as if a step had resized it
+        return [self.paths[number] for number in sorted(gone)]
 
     def protect_first_step(self) -> None:
         """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""
@@ -105,7 +110,8 @@ class ModuleBuffers:
         owner, name, buffer = self._slots[number := self.paths.index(path)]
         owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
         self._slots[number], self._shapes[number] = (owner, name, buffer), buffer.shape
-        if self._resized.pop(number, None) and distributed.is_initialized() and distributed.get_world_size() > 1:
+        self._resized.pop(number, None)
+        if number in self._of_hooks and distributed.is_initialized() and distributed.get_world_size() > 1:
             rank_zero_warn(
                 f"The sanity check or a hook has shaped the buffer {path!r}, and clients have started from their own "
                 "rank's values. If these come from data, the result depends on the number of ranks: set "
@@ -150,7 +156,9 @@ class ModuleBuffers:
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
             elif may_resize or (may_keep and number in self._resized):  # the search finds what a step has changed
-                self.has_new_tensors |= may_resize and self._resized.get(number) != mark(current)
+                if may_resize and self._resized.get(number) != mark(current):
+                    self.has_new_tensors = True
+                    self._of_hooks.add(number)
                 self._resized[number] = mark(current)
             elif may_keep:
                 kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), buffer.clone()))
