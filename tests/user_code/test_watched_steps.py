@@ -122,6 +122,34 @@ def test_a_rate_formula_without_a_length(factor):
     assert count_warnings("warm-up or early decay", Formula(factor, 1)) == 0
 
 
+class Anneals(Callback):
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        module.factor = 1 / (2 + trainer.global_step)
+
+
+class AnnealsPerClient(Anneals):
+    runs_per_client = True
+
+
+class Scales(Callback):
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        batch[0].mul_(module.factor)
+
+
+class Flips(Callback):
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        batch[0].neg_()
+
+
+@pytest.mark.parametrize(
+    ("kinds", "expected"),
+    [((Scales, Anneals), 1), ((Anneals, Scales), 0), ((Scales, AnnealsPerClient), 0), ((Flips, Anneals), 0)],
+)
+def test_callbacks_that_share_a_number_and_change_their_order(kinds, expected):
+    (module := Net()).factor = 1.0
+    assert count_warnings("both use 'factor'", module, [kind() for kind in kinds]) == expected
+
+
 class ByFractionalEpoch(Formula):
     def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
         optimizer.param_groups[0]["lr"] = 0.01 * self.factor((epoch + batch_idx / self.length) / 4)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, partial
+from itertools import combinations
 from typing import TYPE_CHECKING
 
 from torch import nn
@@ -179,9 +180,22 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
             from lightning_fed.federation.checks.lagging_schedules import EndHookSchedules
 
             EndHookSchedules(hooks, fit.patches)
+    watch_order(fit, module, in_use)
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
     has_averages &= not (has_writers or fit.between_steps.may_keep_weights)
     fit.between_steps.show_consensus(has_readers and not has_writers, has_averages)
+
+
+def watch_order(fit: Fit, module: LightningModule, in_use: list[BatchHook]) -> None:
+    """Watch the user's hooks that run once per Trainer step, and thereby change places with a per-client one."""
+    for name, calls in fit.joint_step.hooks.callbacks.per_client.items():
+        listed = [(each, any(each.callback is owner for owner, _ in calls)) for each in in_use if each.name == name]
+        pairs = combinations(listed if name == END else listed[::-1], 2)
+        swapped = [(a.callback, b.callback) for (a, is_own), (b, is_each) in pairs if a.names and is_each > is_own]
+        if swapped and not module._compiler_ctx:
+            from lightning_fed.federation.callbacks.hook_order import HookOrder
+
+            HookOrder(module, name, swapped).install(calls, fit.patches)
 
 
 def watch_rates(fit: Fit, module: LightningModule) -> None:
