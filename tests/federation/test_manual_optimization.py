@@ -217,6 +217,29 @@ def test_a_backward_pass_that_it_cannot_see_is_refused() -> None:
         trained(Direct())
 
 
+def test_a_later_backward_pass_is_not_taken_for_one_that_the_second_pass_leaves_out() -> None:
+    class Guarded(pl.LightningModule):
+        """Only the perturbed loss of the first weight exceeds the limit."""
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.automatic_optimization, self.weights = False, nn.ParameterList([torch.ones(()), torch.ones(())])
+
+        def training_step(self, batch: Any) -> None:
+            for weight, optimizer, limit in zip(self.weights, self.optimizers(), (1.1, 9.0)):
+                if (loss := weight.square()) < limit:
+                    optimizer.zero_grad()
+                    self.manual_backward(loss)
+                    optimizer.step()
+
+        def configure_optimizers(self) -> Any:
+            return [torch.optim.SGD([weight], 0.1) for weight in self.weights]
+
+    with pytest.warns(match="left out a call"):
+        silent_trainer(dfedsam(), max_steps=2).fit(module := Guarded(), DataLoader(clients(3), 4))
+    assert [weight.item() for weight in module.weights] == pytest.approx([1 - 0.1 * 2, 1 - 0.1 * 2.2])
+
+
 def test_a_backward_pass_that_the_second_pass_leaves_out_uses_the_first_gradient() -> None:
     class Moody(Manual):
         calls = 0
@@ -226,7 +249,7 @@ def test_a_backward_pass_that_the_second_pass_leaves_out_uses_the_first_gradient
             if Moody.calls % 2:
                 super().manual_backward(loss, *args, **kwargs)
 
-    with pytest.warns(match=r"Moody\.training_step has called manual_backward 1 times, but fewer.* unperturbed"):
+    with pytest.warns(match=r"Moody\.training_step has called manual_backward 1 times, but left out.* unperturbed"):
         torch.manual_seed(0)
         rows, *_ = trained(Moody())
     torch.manual_seed(0)

@@ -211,11 +211,11 @@ class Backward:
 
     def _recompute(self, window: list[FirstPass]) -> None:
         """Repeat steps and their backward passes at the present row, leaving no other trace."""
-        bank = self._bank
+        bank, trained = self._bank, self.manual.have_gradients() if self.manual else []
         bank.training.clear_gradients()
         bank.own.hooks.begin_pass(bank.bound, is_repeated=True)
         if self.manual is not None:
-            self.manual.repeat(type(self.rule).__name__, self._may_fall_back)
+            self.manual.repeat(type(self.rule).__name__, trained, self._may_fall_back)
         for number, (step, recording, seed, weight) in enumerate(window if self.manual is None else ()):
             assert self._replay is not None
             with self._replay.rewound(recording), Patch(self, "is_second", True), Patch(self, "weight", weight):

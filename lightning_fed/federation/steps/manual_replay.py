@@ -12,6 +12,7 @@ from torch import Tensor
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.steps.direct_calls import call_closure
+from lightning_fed.module_state.shared_values import parameters_of
 from lightning_fed.second_pass import random_state, restore_random_state
 from lightning_fed.sharpness.replay import Recording, Replay
 
@@ -62,8 +63,15 @@ class ManualReplay:
         self._progress.completed += 1
         return loss
 
-    def repeat(self, rule: str, may_miss: bool) -> None:
+    def have_gradients(self) -> list[bool]:
+        """For each optimizer, whether any of its parameters has one."""
+        optimizers = self._module.trainer.optimizers
+        return [any(each.grad is not None for each in parameters_of(optimizer)) for optimizer in optimizers]
+
+    def repeat(self, rule: str, trained: list[bool], may_miss: bool) -> None:
         """Run the step again up to its latest backward pass, and set :attr:`has_missed` if it does not get there.
+
+        ``trained`` is :meth:`have_gradients` after that pass, which tells it from a later one for another optimizer.
 
         Raises:
             RuntimeError: in that case, unless ``may_miss``.
@@ -80,10 +88,11 @@ class ManualReplay:
                 undo.set(wrapper, "step", self._replay_counted_step)
             self._step()
             self.has_missed = True
+        self.has_missed |= may_miss and trained != self.have_gradients()
         if self.has_missed:
             problem = (
                 f"{type(self._module).__name__}.training_step has called manual_backward {self._passes} times, but "
-                f"fewer times when {rule} repeated the step on the same minibatch"
+                f"left out a call when {rule} repeated the step on the same minibatch"
             )
             if not may_miss:
                 raise RuntimeError(f"{problem}. Make the number of calls depend only on the minibatch and batch_idx.")
