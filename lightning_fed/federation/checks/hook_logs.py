@@ -44,7 +44,8 @@ class HookLogs:
         if names := [name for name in differing(values) if name in metas]:
             rank_zero_warn(
                 f"{metas[names[0]].fx} logs {listed(names)}, which differs between ranks, so it covers only the first "
-                "rank's data. Use a torchmetrics object. A mean can also be logged in the step, or with sync_dist=True."
+                "rank's data. Use a torchmetrics object, and log it or its compute(). A mean can also be logged in the "
+                "step, or with sync_dist=True."
             )
         if len({*counts}) > 1 and (names := differing(parts)):
             rank_zero_warn(
