@@ -57,7 +57,7 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
         ) from error
 
 
-def pickled_as_none(protocol: int) -> tuple[Any, ...]:
+def pickled_as_none(trainer: object, protocol: int) -> tuple[Any, ...]:
     """The Trainer's ``__reduce_ex__`` while a checkpoint is written. It leads to all clients' data and to processes."""
     rank_zero_warn(
         "The checkpoint refers to the Trainer, as through a callback among the saved hyperparameters. It holds None in "

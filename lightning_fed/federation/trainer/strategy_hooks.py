@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from lightning_fed._lightning import (
     LightningModule,
+    Trainer,
     TrainerFn,
 )
 from lightning_fed._lightning.patches import Patch, Patches
@@ -163,7 +164,7 @@ class StrategyHooks(FederationFacts):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        with Patch(self._connected_module.trainer, "__reduce_ex__", pickled_as_none):
+        with Patch(Trainer, "__reduce_ex__", pickled_as_none):
             self._checkpointing.save(self, checkpoint, filepath, storage_options)
         self.federation.align_parameters()
 
