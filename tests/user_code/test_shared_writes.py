@@ -194,6 +194,13 @@ def test_an_update_that_starts_from_the_object_of_a_library_gets_a_warning(initi
     assert [f"began as a {type(initial).__name__}" in message for message in messages] == [True] * decays
 
 
+def test_snapshots_of_this_packages_layers_get_a_warning():
+    layers = type("Layers", (torch.nn.Linear,), {"__module__": "lightning_fed.modules.layers"})
+    with pytest.warns(match="put new layers or parameters into 'net.value'"):
+        module = Holds([], lambda net, x: net.value.append(layers(1, 1)))
+        silent_trainer(FedAvgStrategy(num_clients=CLIENTS), max_epochs=1).fit(module, loader())
+
+
 def test_so_is_a_subclass_of_float():
     class Scalar(float):
         """Like the numbers of a YAML parser that keeps their formatting."""

@@ -49,7 +49,7 @@ class SharedCreations:
         replaced = []
         for name, value in created.items():
             opaque = [atom for atom in atoms_of(value, common) if not (is_constant(atom) or is_leaf(atom))]
-            if all(is_ours(type(atom)) for atom in opaque):
+            if all(isinstance(atom, dict) and is_ours(type(atom)) for atom in opaque):
                 continue  # equal to the earlier value, like the first weight of `weight_norm`; or a record for monitors
             self._new[name] = value
             replaced.append(name)
