@@ -34,11 +34,11 @@ from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import (
     LIBRARIES,
+    RESOURCES,
     attributes_of,
     closure_of,
     is_ours,
     is_plain_class,
-    is_plain_object,
     walk,
 )
 from lightning_fed.module_state.tensor_subclasses import is_variable
@@ -130,9 +130,9 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
 def is_unsearched(value: Any) -> bool:
     """Whether it is a dataset or has a lock, as a replay buffer may. What owns a file or a thread only reports."""
     kind: Any = type(value)
-    if isinstance(value, Dataset) or not is_plain_class(kind) or is_ours(kind):
-        return isinstance(value, Dataset) and not is_ours(kind)
-    return not (is_plain_object(value) or any(isinstance(x, (IOBase, Thread)) for x in attributes_of(value).values()))
+    resources = [x for x in attributes_of(value).values() if isinstance(x, RESOURCES)] if is_plain_class(kind) else []
+    has_only_locks = bool(resources) and not any(isinstance(x, (IOBase, Thread)) for x in resources)
+    return (has_only_locks or isinstance(value, Dataset)) and not is_ours(kind)
 
 
 def is_printed(value: Any) -> bool:

@@ -226,7 +226,8 @@ class Snapshot:
         for array, values, name in self._arrays:
             if name is not None and array.nbytes > LARGE_BYTES and name not in usage.written:
                 (usage.constant if array.tobytes() == values.tobytes() else usage.written).add(name)
-        copies = {id(tensor): (data, old) for tensor, data, old, _ in self._tensors if old is not None}
+        saved = self._tensors if any(copied for *_, copied in self._versions) else ()  # none once the usage is known
+        copies = {id(tensor): (data, old) for tensor, data, old, _ in saved if old is not None}
         for tensor, version, name, _ in self._versions:
             is_same = tensor._version == version
             if is_same and id(tensor) in copies:  # only values show a write through `.data`; a GPU waits once

@@ -226,9 +226,8 @@ def edits(saved: FederationCheckpoint, model: Mapping[str, Tensor], loaded: Sequ
         return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
     masks = []
     for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
-        weights = {
-            name: model[name] for name, _ in layers if torch.is_tensor(model.get(name))
-        }  # hooks may convert them
+        # A hook may have converted the tensors.
+        weights = {name: model[name] for name, _ in layers if torch.is_tensor(model.get(name))}
         if kind == "rows":
             weights = {name: saved.sharding.part_of(value) for name, value in weights.items()}
             layers = [(name, saved.sharding.local_shape(shape)) for name, shape in layers]
