@@ -229,7 +229,7 @@ def test_an_object_that_cannot_be_pickled_is_not_blamed_on_the_disk(tmp_path: Pa
         trainer.save_checkpoint(tmp_path / "last.ckpt")
 
 
-def test_hyperparameters_that_lead_to_the_trainer_are_saved_without_it(tmp_path: Path) -> None:
+def test_hyperparameters_that_lead_to_the_trainer_are_saved_without_it_during_the_fit(tmp_path: Path) -> None:
     module, bar = Classifier(), pl.callbacks.TQDMProgressBar(refresh_rate=0)
     module.hparams.update(callbacks=[bar])
     saves = pl.callbacks.ModelCheckpoint(tmp_path)
@@ -239,6 +239,9 @@ def test_hyperparameters_that_lead_to_the_trainer_are_saved_without_it(tmp_path:
         trainer.fit(module, DataLoader(clients(2), 8))
     (saved,) = torch.load(saves.best_model_path, weights_only=False)["hyper_parameters"]["callbacks"]
     assert saved._trainer is None and bar.trainer is trainer
+    trainer.save_checkpoint(tmp_path / "after.ckpt")  # a Trainer that has finished can be pickled
+    (saved,) = torch.load(tmp_path / "after.ckpt", weights_only=False)["hyper_parameters"]["callbacks"]
+    assert saved.trainer.global_step == trainer.global_step
 
 
 class Compares(pl.Callback):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from errno import EINVAL
 from pickle import UnpicklingError
 from typing import Any
@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import ACTIVE, Patch
 
 _read_number: Any = np.float64().__reduce__()[0]
 _KINDS = {type(np.dtype(kind)) for kind in np.typecodes["AllInteger"] + "?efd"}
@@ -57,8 +58,12 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
         ) from error
 
 
-def pickled_as_none(trainer: object, protocol: int) -> tuple[Any, ...]:
-    """The Trainer's ``__reduce_ex__`` while a checkpoint is written. It leads to all clients' data and to processes."""
+def leaving_out(trainer: object) -> AbstractContextManager[None]:
+    """Inside, a Trainer is pickled as None if its class is patched. It is during a fit, and cannot be pickled then."""
+    return Patch(trainer, "__reduce_ex__", pickled_as_none) if (id(trainer), "__class__") in ACTIVE else nullcontext()
+
+
+def pickled_as_none(protocol: int) -> tuple[Any, ...]:
     rank_zero_warn(
         "The checkpoint refers to the Trainer, as through a callback among the saved hyperparameters. It holds None in "
         "that place."

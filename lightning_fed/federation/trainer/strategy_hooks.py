@@ -12,14 +12,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_fed._lightning import (
-    LightningModule,
-    Trainer,
-    TrainerFn,
-)
+from lightning_fed._lightning import LightningModule, TrainerFn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.durable_files import path_of
-from lightning_fed.federation.checkpoints.plain_values import loads_weights_only, pickled_as_none
+from lightning_fed.federation.checkpoints.plain_values import leaving_out, loads_weights_only
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state
 from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
@@ -164,7 +160,7 @@ class StrategyHooks(FederationFacts):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        with Patch(Trainer, "__reduce_ex__", pickled_as_none):
+        with leaving_out(self._connected_module._trainer):
             self._checkpointing.save(self, checkpoint, filepath, storage_options)
         self.federation.align_parameters()
 
