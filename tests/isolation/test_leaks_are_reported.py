@@ -32,6 +32,7 @@ from module_zoo import Net
 import lightning_fed as fed
 from lightning_fed.callbacks import IsolationCheck
 from lightning_fed.compression import TopK
+from lightning_fed.federation import selection
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
@@ -54,6 +55,13 @@ def test_a_shared_value_is_named(module, value, tmp_path):
     message = report(module())
     assert message.startswith("Client 2 does not train as if it were alone: after step 0 of round 0, its weights")
     assert named(message) == [value.format(tmp_path)]
+
+
+def test_a_model_so_large_that_clients_run_ahead_is_checked(monkeypatch):
+    monkeypatch.setattr(selection, "RUN_AHEAD_PARAMETERS", 0)
+    strategy = fed.FedAvgStrategy(num_clients=CLIENTS)
+    assert checked(Net(), strategy) == {0: 3, 2: 3} and strategy.fit.joint_step.rounds_ahead == 1
+    assert named(report(Global())) == ["the global RUNNING_MEAN"]
 
 
 def test_the_first_differing_step_is_named():

@@ -62,7 +62,7 @@ def can_start_again(local: LocalStep) -> bool:
     has_own_steps = algorithm.gathers_gradients or algorithm.changes_loss or local.has_context
     return (
         is_ours(type(algorithm))
-        and type(algorithm).after_joint_step is Algorithm.after_joint_step
+        and not is_in_use("after_joint_step", algorithm, Algorithm)
         and not (has_own_steps or algorithm.one_model or (algorithm.corrects and declared(algorithm, "own")))
         and all(type(rule) in (Proximal, SharpnessAwareRule) for rule in federation.rules)
         and len(algorithm.phases) == 1
