@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, FederatedStrategy, ScaffoldStrategy
 from lightning_fed.callbacks import SharpnessAware
 from lightning_fed.data import FederatedDataset
-from lightning_fed.federation.steps.rules import SharpnessAwareRule
+from lightning_fed.federation.steps.rules import LocalRule, SharpnessAwareRule
 from lightning_fed.sharpness import ascent
 
 
@@ -240,15 +240,29 @@ def test_a_later_backward_pass_is_not_taken_for_one_that_the_second_pass_leaves_
     assert [weight.item() for weight in module.weights] == pytest.approx([1 - 0.1 * 2, 1 - 0.1 * 2.2])
 
 
+class Moody(Manual):
+    """Leaves out every second backward pass."""
+
+    def __init__(self):
+        super().__init__()
+        Moody.calls = 0
+
+    def manual_backward(self, loss, *args, **kwargs):
+        Moody.calls += 1
+        if Moody.calls % 2:
+            super().manual_backward(loss, *args, **kwargs)
+
+
+def test_a_rule_other_than_sam_refuses_a_second_pass_that_leaves_out_a_backward_pass():
+    class Again(LocalRule):
+        def after_backward(self, gradient):
+            gradient.recompute()
+
+    with pytest.raises(RuntimeError, match=r"left out a call when Again .* depend only on the minibatch"):
+        trained(Moody(), FedAvgStrategy(num_clients=3, local_rule=Again()))
+
+
 def test_a_backward_pass_that_the_second_pass_leaves_out_uses_the_first_gradient() -> None:
-    class Moody(Manual):
-        calls = 0
-
-        def manual_backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
-            Moody.calls += 1
-            if Moody.calls % 2:
-                super().manual_backward(loss, *args, **kwargs)
-
     with pytest.warns(match=r"Moody\.training_step has called manual_backward 1 times, but left out.* unperturbed"):
         torch.manual_seed(0)
         rows, *_ = trained(Moody())
