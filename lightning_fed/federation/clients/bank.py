@@ -457,10 +457,10 @@ class ClientBank:
         for buffers in self._module_buffers:
             may_resize = self.bound is None and self.buffers.bound.dim() == 1
             is_own = self.own.has_turn or (self.bound is not None and len(self.clients) == 1 and self.own.keeps)
-            for place, old in buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and is_own):
+            kept, is_resized = buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and is_own)
+            for place, old in kept:
                 self.own.add_place(place, old, {self.bound or 0: place.get()})
-            self.own.detector.is_stale |= buffers.has_new_tensors
-            buffers.has_new_tensors = False
+            self.own.detector.is_stale |= is_resized  # the search for per-client state has yet to find it
         if self.bound is None:
             self._absorb_into_consensus()
         for rows in self._bindable:

@@ -18,6 +18,7 @@ from lightning_fed.module_state.shared_values import is_users
 
 is_alias_of = torch._C._is_alias_of  # type: ignore[attr-defined]  # unlike data_ptr, it accepts any tensor
 OF_TORCH = {*vars(nn.Module())}
+Kept = list[tuple[Place, Tensor]]
 
 
 class ModuleBuffers:
@@ -33,9 +34,6 @@ class ModuleBuffers:
         shapes: by name, the shapes of buffers at the start of the fit that is resumed.
         replaced: its :meth:`replaced` buffers, whose columns stay unused too.
         saved: its :attr:`paths`.
-
-    Attributes:
-        has_new_tensors: a hook has resized a buffer, which the search for per-client state has yet to find.
     """
 
     def __init__(
@@ -52,7 +50,6 @@ class ModuleBuffers:
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
         self._of_hooks: set[int] = set()  # those of them that were not loaded so
-        self.has_new_tensors = False
         self.paths: list[str] = []
         weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
@@ -118,7 +115,7 @@ class ModuleBuffers:
                 "num_sanity_val_steps=0."
             )
 
-    def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
+    def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> tuple[Kept, bool]:
         """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row.
 
         Args:
@@ -127,12 +124,12 @@ class ModuleBuffers:
             may_keep: a client may keep a buffer of another shape.
 
         Returns:
-            The place and the earlier value of each buffer that the client keeps.
+            The place and the earlier value of each buffer that the client keeps, and whether a hook has resized one.
 
         Raises:
             ValueError: for another change of shape, or for a client's change that it may not keep.
         """
-        kept = []
+        kept, is_resized = [], False
         while self._views:
             number, view = self._views.popitem()
             owner, name, buffer = self._slots[number]
@@ -157,7 +154,7 @@ class ModuleBuffers:
                 owner._buffers[name] = buffer
             elif may_resize or (may_keep and number in self._resized):  # the search finds what a step has changed
                 if may_resize and self._resized.get(number) != mark(current):
-                    self.has_new_tensors = True
+                    is_resized = True
                     self._of_hooks.add(number)
                 self._resized[number] = mark(current)
             elif may_keep:
@@ -169,7 +166,7 @@ class ModuleBuffers:
                     "fixed shape and dtype can be averaged. Allocate those, change the buffer only in epoch hooks, "
                     "or register it with persistent=False to give each client its own."
                 )
-        return kept
+        return kept, is_resized
 
 
 def replace_resized(owner: nn.Module, name: str, buffer: Tensor, shape: torch.Size) -> None:
