@@ -42,7 +42,7 @@ OBSERVERS = (
     *("num_sanity_val_steps", "enable_progress_bar", "enable_model_summary", "log_clients", "log_train", "metrics"),
     "monitor",
 )
-BETWEEN_STEPS = "isolation", "federation_monitor", "profiler", "accumulate_grad_batches", "averaging", "random_hook"
+BETWEEN_STEPS = "federation_monitor", "profiler", "accumulate_grad_batches", "averaging", "random_hook"
 VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # What plain Lightning lacks, or defines differently: the federation's options, random numbers and weight averaging.
 NOT_ALONE = (

@@ -229,12 +229,13 @@ def test_an_object_that_cannot_be_pickled_is_not_blamed_on_the_disk(tmp_path: Pa
         trainer.save_checkpoint(tmp_path / "last.ckpt")
 
 
-def test_hyperparameters_that_lead_to_the_trainer_are_saved_without_it_during_the_fit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("rows_device", ["device", "cpu"], ids=["taking turns", "running ahead"])
+def test_hyperparameters_that_lead_to_the_trainer_are_saved_without_it_during_the_fit(tmp_path, rows_device):
     module, bar = Classifier(), pl.callbacks.TQDMProgressBar(refresh_rate=0)
     module.hparams.update(callbacks=[bar])
     saves = pl.callbacks.ModelCheckpoint(tmp_path)
     settings = {"callbacks": [bar, saves], "enable_progress_bar": True, "enable_checkpointing": True}
-    trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1, **settings)
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, rows_device=rows_device), max_epochs=1, **settings)
     with pytest.warns(match="refers to the Trainer"):
         trainer.fit(module, DataLoader(clients(2), 8))
     (saved,) = torch.load(saves.best_model_path, weights_only=False)["hyper_parameters"]["callbacks"]

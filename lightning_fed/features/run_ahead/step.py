@@ -134,6 +134,7 @@ class RunningAhead(JointStep):
         if (bar := self._trainer.progress_bar_callback) is not None:
             if batch_idx == self.local.batch_idx and END not in vars(bar):
                 self._shown = -1
+                self._patches.hide_from_copies(bar)
                 self._patches.wrap(bar, END, lambda show, *args: args[-1] > self._shown and show(*args))
             bar.on_train_batch_end(self._trainer, self.module, None, None, batch_idx)
             self._shown = batch_idx

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_fed._lightning import LightningModule, TrainerFn
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import leaving_out, loads_weights_only
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
