@@ -24,7 +24,7 @@ from lightning_fed._lightning import (
     rank_zero_warn,
 )
 from lightning_fed._lightning.direct_logs import LoggingBy
-from lightning_fed._lightning.patches import Patch
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
 
@@ -40,13 +40,16 @@ class MissingForward(ValueError):
 
 
 @contextmanager
-def isolated(module: LightningModule, *, attributes: bool = True, freezes_metrics: bool = False) -> Iterator[None]:
+def isolated(
+    module: LightningModule, *, attributes: bool = True, freezes_metrics: bool = False, mutes_loggers: bool = True
+) -> Iterator[None]:
     """Run a block without logging, and undo its effects on buffers, metrics, rates and the global generators.
 
     Args:
         module: the user's.
         attributes: also restore everything else that can be reached from it, except trainable weights and a large base.
         freezes_metrics: skip the updates of metrics instead of undoing them, which is faster; see :func:`frozen`.
+        mutes_loggers: see :func:`muted_loggers`.
     """
     state, parts = Snapshot(), [*module.modules()]
     metrics = [part for part in parts if isinstance(part, Metric)]
@@ -66,6 +69,8 @@ def isolated(module: LightningModule, *, attributes: bool = True, freezes_metric
         for part in parts:
             if isinstance(part, LightningModule):
                 stack.enter_context(unlogged(part))
+        if mutes_loggers:
+            stack.enter_context(muted_loggers(module))
         for metric in metrics if freezes_metrics else ():
             stack.enter_context(frozen(metric))
         yield
@@ -92,7 +97,7 @@ def untraced(module: LightningModule) -> AbstractContextManager[None]:
     Buffers are restored, including BatchNorm statistics and buffers that the module replaces. Metrics that are not
     submodules and direct calls to loggers are not covered.
     """
-    return isolated(module, attributes=False, freezes_metrics=True)
+    return isolated(module, attributes=False, freezes_metrics=True, mutes_loggers=False)
 
 
 @contextmanager
@@ -109,6 +114,17 @@ def unlogged(module: LightningModule) -> AbstractContextManager[None]:
     # Dynamo would trace a function that it has not seen, and compile the user's step anew.
     is_compiled = getattr(module, "_compiler_ctx", None) is not None
     return logging_by(module, uncompiled_ignore_log() if is_compiled else ignore_log)
+
+
+@contextmanager
+def muted_loggers(module: nn.Module) -> Iterator[None]:
+    """Direct calls to the Trainer's loggers, W&B and TensorBoard log nothing."""
+    from lightning_fed.module_state.interception import divert_trackers
+
+    loggers = getattr(getattr(module, "_trainer", None), "_loggers", None)  # no list during a vectorized step
+    with Patches() as patches:
+        divert_trackers(patches, ignore_log, loggers if type(loggers) is list else ())
+        yield
 
 
 def logging_by(module: LightningModule, log: Callable[..., None]) -> AbstractContextManager[None]:

@@ -35,7 +35,7 @@ from lightning_fed.merging.average import (
 )
 from lightning_fed.merging.judge import Judge, has_statistics
 from lightning_fed.recomputation import non_reentrant
-from lightning_fed.second_pass import restored_modes, training_loss, untraced
+from lightning_fed.second_pass import muted_loggers, restored_modes, training_loss, untraced
 
 Score = Callable[[State], float]
 Loss = Callable[[LightningModule, Any], Tensor | None]
@@ -161,7 +161,7 @@ def loss_of_weights(
                 slopes += [float((g * state[name].to(g)).sum()) for state in states.values()]
         return total, slopes
 
-    with untraced(module), restored_modes(module), torch.enable_grad(), non_reentrant():
+    with untraced(module), muted_loggers(module), restored_modes(module), torch.enable_grad(), non_reentrant():
         module.eval()
         yield loss_and_slopes
 

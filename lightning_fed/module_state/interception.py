@@ -18,32 +18,49 @@ from lightning_fed._lightning.patches import Patches
 
 Refuse = Callable[[str], NoReturn]  # is given what the code was about to do
 WARNING = re.compile(r"Warning: |^\S*lightning\S*\.py:\d+: ")  # Lightning omits the category for such paths
+TENSORBOARD = "torch.utils.tensorboard.writer", "tensorboardX.writer"
+
+
+def divert(patches: Patches, owner: Any, name: str, instead: Callable[..., Any]) -> None:
+    """Let this thread call ``instead(original, ...)``. Other threads go on calling the original."""
+    thread, original = get_ident(), getattr(owner, name)
+    diverted = partial(instead, original)
+    patches.set(owner, name, lambda *args, **kwargs: (diverted if get_ident() == thread else original)(*args, **kwargs))
+
+
+def divert_trackers(patches: Patches, instead: Callable[..., Any], loggers: Iterable[Any] = ()) -> None:
+    """The same for direct calls to W&B, TensorBoard and some of Lightning's loggers."""
+    wandb, places = sys.modules.get("wandb"), [(logger, "log_metrics") for logger in loggers]
+    if (run := getattr(wandb, "run", None)) is not None:
+        places += [(wandb, "log"), (run, "log")]
+    places += [(each.FileWriter, "add_event") for each in map(sys.modules.get, TENSORBOARD) if each is not None]
+    for owner, name in places:
+        divert(patches, owner, name, instead)
 
 
 def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> None:
-    """This thread may neither print, use ``logging``, open a file for writing, nor write to some open files."""
-    thread, handle, open_file = get_ident(), logging.Logger.handle, builtins.open
+    """This thread may neither print, log, open a file for writing, nor write to some open files."""
 
     def write(original: Callable[..., Any], text: Any) -> Any:
-        if get_ident() == thread and text and not WARNING.search(str(text)):  # Python shows a warning only once
+        if text and not WARNING.search(str(text)):  # Python shows a warning only once
             refuse("prints or writes to a file")
         return original(text)
 
-    def log(logger: logging.Logger, record: logging.LogRecord) -> None:
-        is_forbidden = get_ident() == thread and logger.name != "py.warnings"
-        refuse("uses `logging`") if is_forbidden else handle(logger, record)
+    def log(handle: Callable[..., None], logger: logging.Logger, record: logging.LogRecord) -> None:
+        handle(logger, record) if logger.name == "py.warnings" else refuse("uses `logging`")
 
-    def open_to_read(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if get_ident() == thread and mode.strip("rbt"):
+    def open_to_read(open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if mode.strip("rbt"):
             refuse("writes to a file")
         return open_file(file, mode, *args, **kwargs)
 
     for stream in (sys.stdout, sys.stderr, *files):
         if hasattr(stream, "__dict__") and hasattr(stream, "write"):
-            patches.set(stream, "write", partial(write, stream.write))
-    patches.set(logging.Logger, "handle", log)
+            divert(patches, stream, "write", write)
+    divert(patches, logging.Logger, "handle", log)
     for owner in (builtins, io):
-        patches.set(owner, "open", open_to_read)
+        divert(patches, owner, "open", open_to_read)
+    divert_trackers(patches, lambda *args, **kwargs: refuse("logs directly to W&B or TensorBoard"))
 
 
 def forbid_lasting_hooks(patches: Patches, refuse: Refuse) -> None:

@@ -20,7 +20,7 @@ from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
-from lightning_fed.second_pass import frozen, random_state, restore_random_state, unlogged
+from lightning_fed.second_pass import frozen, muted_loggers, random_state, restore_random_state, unlogged
 
 BACKWARD_HOOKS = "on_before_backward", "on_after_backward"
 
@@ -140,6 +140,7 @@ class Replay:
                 restore_random_state(recording.random)
             for part in self._loggers:
                 stack.enter_context(unlogged(part))
+            stack.enter_context(muted_loggers(self.module))
             for metric, updates in zip(self._scores, recording.updates):
                 stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))
             yield set_weights

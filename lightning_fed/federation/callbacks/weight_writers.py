@@ -5,11 +5,9 @@ from __future__ import annotations
 import builtins
 import io
 import os
-import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
-from functools import cached_property, partial
-from threading import get_ident
+from functools import cached_property
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -25,6 +23,7 @@ from lightning_fed.federation.clients.write_tracker import is_plain
 from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.module_state.checksums import fingerprint
 from lightning_fed.module_state.frozen_parameters import copied_frozen
+from lightning_fed.module_state.interception import divert
 from lightning_fed.module_state.shared_values import MAX_VALUES, Name, checksum_of, is_users, reachable
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
 from lightning_fed.module_state.tensor_subclasses import local_part, whole_of
@@ -106,7 +105,7 @@ class HookTrial:
             outputs = [{"loss": torch.zeros((), device=module.device)}] * (name == END)
             attributes = Snapshot({id(module)}, copies=False)
             attributes.add_attributes(callback)
-            silence_records(patches)
+            silence_files(patches)
             with suppress(Exception), redirect_stdout(io.StringIO()):
                 getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
             keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
@@ -126,23 +125,11 @@ class HookTrial:
         return kept
 
 
-def silence_records(patches: Patches) -> None:
-    """A monitor must not record the dummy weights in a file, W&B or TensorBoard. Other threads go on writing."""
-    thread, wandb = get_ident(), sys.modules.get("wandb")
-
-    def divert(owner: Any, name: str, instead: Callable[..., Any] = lambda *args, **kwargs: None) -> None:
-        original = getattr(owner, name)
-        diverted = partial(instead, original)
-        patches.set(owner, name, lambda *args, **kw: (diverted if get_ident() == thread else original)(*args, **kw))
-
+def silence_files(patches: Patches) -> None:
+    """A monitor must not record the dummy weights in a file."""
     for owner in (builtins, io):
-        divert(owner, "open", open_without_writing)
-    divert(torch.serialization, "_open_zipfile_writer", save_without_writing)
-    if (run := getattr(wandb, "run", None)) is not None:
-        divert(wandb, "log")
-        divert(run, "log")
-    if (tensorboard := sys.modules.get("torch.utils.tensorboard.writer")) is not None:
-        divert(tensorboard.FileWriter, "add_event")
+        divert(patches, owner, "open", open_without_writing)
+    divert(patches, torch.serialization, "_open_zipfile_writer", save_without_writing)
 
 
 def open_without_writing(open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:

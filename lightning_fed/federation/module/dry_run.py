@@ -17,7 +17,7 @@ from lightning_fed.federation.plan.sources.loaders import is_map_style, members_
 from lightning_fed.federation.plan.sources.state import stream_generators
 from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, restore_tensor, untracked
-from lightning_fed.second_pass import transferred, unlogged
+from lightning_fed.second_pass import muted_loggers, transferred, unlogged
 
 
 @contextmanager
@@ -48,6 +48,7 @@ def dry_run(
             stack.set(trainer.fit_loop, "setup_data", reject_planning)
         batch = transferred(module, batch)
         silenced = [unlogged(part) for part in module.modules() if isinstance(part, LightningModule)]
+        silenced.append(muted_loggers(module))
         for context in (*silenced, torch.enable_grad(), trainer.precision_plugin.train_step_context()):
             stack.enter_context(context)
         yield batch

@@ -27,7 +27,14 @@ from lightning_fed.layer_trace import weight_layers
 from lightning_fed.module_state.evaluation_mode import kept_in_evaluation
 from lightning_fed.module_state.unfinished_steps import UnfinishedSteps
 from lightning_fed.recomputation import also_when_recomputed, recomputed_at_once
-from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
+from lightning_fed.second_pass import (
+    HeadReached,
+    MissingForward,
+    muted_loggers,
+    restored_modes,
+    training_loss,
+    unlogged,
+)
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
 
 Patterns = str | list[str] | None
@@ -284,6 +291,7 @@ class Head:
 @contextmanager
 def evaluated_up_to_head(module: LightningModule) -> Iterator[None]:
     with restored_modes(module), kept_in_evaluation(), unlogged(module), suppress(HeadReached), Patches() as patches:
+        patches.enter_context(muted_loggers(module))
         if not module.automatic_optimization:  # the step may train other layers before it calls the head
             use_idle_optimizers(module, patches)
             patches.set(module, "manual_backward", lambda *args, **kwargs: None)

@@ -1,0 +1,70 @@
+"""A step that calls W&B or a logger itself logs once for each client's minibatch, in the order of the steps."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import wandb
+from gpu import training
+from lightning.pytorch.loggers import CSVLogger
+
+from lightning_fed.callbacks import SharpnessAware
+from lightning_fed.federation import selection
+from lightning_fed.second_pass import untraced
+
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
+
+
+class Direct(training.Net):
+    def training_step(self, batch, batch_idx):
+        wandb.log({"step": batch_idx})
+        self.log("steps", 1.0, on_step=False, on_epoch=True, reduce_fx="sum")
+        return torch.nn.functional.cross_entropy(self(batch[0]), batch[1])
+
+
+@pytest.fixture
+def rows(monkeypatch):
+    """What a run of W&B receives. Like a real one, it keeps that where no snapshot finds it."""
+    run = SimpleNamespace(log=lambda row: file.write(f"{row['step']} "))
+    monkeypatch.setattr(wandb, "run", run)
+    monkeypatch.setattr(wandb, "log", run.log)
+    with open("rows", "w+") as file:
+        yield lambda: file.seek(0) or [*map(int, file.read().split())]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", training.BY_FAMILY)
+def test_extra_passes_log_nothing(name, rows):
+    trainer = training.fit(training.strategy(name), "cpu", Direct, max_epochs=1)
+    assert len(rows()) == trainer.callback_metrics["steps"]
+
+
+@pytest.mark.filterwarnings("ignore:clients_per_step=4 trains clients one by one")
+@pytest.mark.parametrize("options", [{}, {"clients_per_step": 4}], ids=["running ahead", "vectorized"])
+def test_fast_paths_keep_the_number_and_the_order(options, rows, monkeypatch):
+    monkeypatch.setattr(selection, "RUN_AHEAD_PARAMETERS", 0)
+    training.fit(training.strategy("fedavg", **options), "cpu", Direct, max_epochs=1)
+    assert rows() == [0, 0, 0, 0, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("name", ["auto", "fedavg"])
+def test_sam_logs_only_the_unperturbed_loss(name):
+    class Logs(training.Net):
+        def training_step(self, batch, batch_idx):
+            loss = super().training_step(batch, batch_idx)
+            self.logger.log_metrics({"direct": loss.item()}, batch_idx)
+            return loss
+
+    logger, received = CSVLogger("logs"), []
+    logger.log_metrics = lambda metrics, step: received.append(metrics.get("direct"))
+    trainer = training.fit(
+        training.strategy(name), "cpu", Logs, max_epochs=1, logger=logger, callbacks=SharpnessAware()
+    )
+    losses = [each for each in received if each is not None]
+    assert len(losses) == 8 and sum(losses) / 8 == pytest.approx(trainer.callback_metrics["train/loss"])
+
+
+def test_a_users_own_second_pass_may_log(rows):
+    with untraced(Direct()):
+        wandb.log({"step": 7})
+    assert rows() == [7]
