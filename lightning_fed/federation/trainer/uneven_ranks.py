@@ -17,10 +17,10 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checks.hook_logs import HookLogs
 from lightning_fed.federation.clients.logs import LogEntry, logged_dtype, merge_logs
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.uneven_gathers import gather_padded, with_uneven_gathers
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.trainer.borrowed_results import run_with_results
-from lightning_fed.federation.trainer.uneven_gathers import gather_padded, with_uneven_gathers
 
 HOOK = "on_train_epoch_end"
 
