@@ -30,7 +30,8 @@ def spread(federation: Federation, written: list[Tensor], follows_first: bool) -
             rank_zero_warn(
                 "Validation within a round has changed weights or buffers of the previous round's model, and these "
                 "values replace what clients have trained since. Validate once an epoch. If a layer initializes "
-                "itself in its first call, run that call before the fit. A resumed fit's start hooks can do the same."
+                "itself in its first call, run that call before the fit. A resumed fit's start hooks can do the same, "
+                "and so can on_save_checkpoint within a round."
             )
         if rows is bank.rows:
             warn_of_lost_differences(federation, changed & (new != 0), old)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_info, rank_zero_warn
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk, find_disk
@@ -80,6 +80,8 @@ class Checkpointing:
         was_fitted_in_workers: forked or spawned ranks had the clients, and have ended.
     """
 
+    _until_dumped: ExitStack | None = None
+
     def __init__(self, fit: Fit, data: DataLoading) -> None:
         self.fit, self.federation, self._data = fit, fit.federation, data
         self.resume: FederationCheckpoint | None = None
@@ -117,6 +119,11 @@ class Checkpointing:
         patches.callback(after_fit)
         patches.wrap(loop, "on_advance_end", after_batch)
 
+    def dump(self, dump: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Lightning makes a checkpoint. Its hooks find the model that it holds, also within a round."""
+        with ExitStack() as stack, Patch(self, "_until_dumped", stack):
+            return dump(*args, **kwargs)
+
     def state_dict(self, module: LightningModule) -> dict[str, Any]:
         """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""
         federation, trainer = self.federation, module._trainer
@@ -126,12 +133,13 @@ class Checkpointing:
         if trainer is not None and federation.has_bank and (is_after_fit or is_fitting) and not is_cast:
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (this does not affect resuming)")
-            with self.fit.between_steps.engine_at_work():
+            with ExitStack() as stack:
+                (stack := self._until_dumped or stack).enter_context(self.fit.between_steps.engine_at_work())
                 with keeping_edits(bank, federation.sharding) if is_after_fit else nullcontext():
                     trainer.strategy.refresh_consensus()  # type: ignore[attr-defined]
-                state = copied_state_dict(bank)
                 if bound is not None:
-                    bank.bind_client(bound)
+                    stack.callback(bank.bind_client, bound)
+                state = copied_state_dict(bank)
         else:
             state = module.state_dict()
         for name in [name for name in state if name.startswith(f"{AUXILIARY}.")]:

@@ -208,6 +208,8 @@ class ClientSetup:
         strategy._select_features()  # the module has all its layers by now
         self.fit.start_training(module)
         self._checkpointing.keep_last_step(trainer, strategy._settings, strategy._until_teardown)
+        if federation.num_clients > 1:  # a single client's hooks find it as in plain Lightning
+            self.fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._checkpointing.dump)
         for extension in federation.extensions:
             extension.start_training(self.fit.joint_step.local, strategy._until_teardown)
 
