@@ -28,6 +28,7 @@ from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.module_state.watched_attributes import watch_attribute
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
+FINAL_HOOKS = "on_train_end", "on_fit_end"  # only for tensors, since integers become totals between them
 MEAN, FIRST = "their mean", "only one client's"
 
 
@@ -42,31 +43,40 @@ class ClientAttributes:
         loop = self._module.trainer.fit_loop
         for name, place in zip(HOOKS, [(loop, "on_advance_end"), (loop.epoch_loop.val_loop, "on_run_end")]):
             patches.wrap(*place, partial(self._with_callbacks, name))
-            if is_in_use(name, self._module):
-                patches.wrap(self._module, name, partial(self._run_hook, name))
+        patches.wrap(loop, "on_run_end", partial(self._before_final_hooks, patches))
+        for name in (name for name in HOOKS + FINAL_HOOKS if is_in_use(name, self._module)):
+            patches.wrap(self._module, name, partial(self._run_hook, name))
 
     def _with_callbacks(self, name: str, run: Callable[[], Any]) -> Any:
+        with Patches() as patches:
+            self._watch_callbacks(name, patches)
+            return run()
+
+    def _before_final_hooks(self, patches: Patches, run: Callable[[], Any]) -> Any:
+        for name in FINAL_HOOKS:
+            self._watch_callbacks(name, patches)
+        return run()
+
+    def _watch_callbacks(self, name: str, patches: Patches) -> None:
         """Patches their classes, since a callback may save all of its attributes."""
 
         def watched(callback: Any, hook: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
             return self._run_hook(name, hook, callback, *args, **kwargs)
 
-        with Patches() as patches:
-            for callback in vars(self._module.trainer)["callbacks"]:
-                hook = getattr_static(kind := type(callback), name, None)
-                if is_patched(callback, name) and is_users(kind.__module__):  # which bypasses the class
-                    patches.wrap(callback, name, partial(self._run_hook, name))
-                elif isinstance(hook, FunctionType) and is_users(hook.__module__):
-                    patches.set(kind, name, partialmethod(watched, hook))
-            return run()
+        for callback in vars(self._module.trainer)["callbacks"]:
+            hook = getattr_static(kind := type(callback), name, None)
+            if is_patched(callback, name) and is_users(kind.__module__):  # which bypasses the class
+                patches.wrap(callback, name, partial(self._run_hook, name))
+            elif isinstance(hook, FunctionType) and is_users(hook.__module__):
+                patches.set(kind, name, partialmethod(watched, hook))
 
     def _run_hook(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         run: Callable[[], Any] = partial(hook, *args, **kwargs)
         if self._module._current_fx_name != name or self._module.trainer.sanity_checking:
             return run()
-        if name == "on_train_epoch_end":
-            run = partial(watching_tensors, self._bank.own, self._known_tensors, run)
-        return self._watch(run)
+        if name != "on_validation_epoch_end":
+            run = partial(watching_tensors, self._bank.own, self._known_tensors, name, run)
+        return run() if name in FINAL_HOOKS else self._watch(run)
 
     def _watch(self, hook: Callable[[], Any]) -> Any:
         read: set[str] = set()

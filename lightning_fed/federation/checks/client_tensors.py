@@ -1,4 +1,4 @@
-"""Notices an ``on_train_epoch_end`` that computes with a tensor of which it sees only one client's, such as a sum."""
+"""Notices a hook after training that computes with a tensor of which it sees only one client's, such as a sum."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IGNORE_FIRST = {"zero_", "fill_", "copy_", "__setitem__", "__set__", "detach", "
 IGNORE_FIRST |= {"__len__", "__get__", "zeros_like", "ones_like", "empty_like", "full_like", "new_zeros", "new_ones"}
 
 
-def watching_tensors(own: OwnValues, known: set[str], hook: Callable[[], Any]) -> Any:
+def watching_tensors(own: OwnValues, known: set[str], hook_name: str, hook: Callable[[], Any]) -> Any:
     """Run a hook, and warn of the attributes that are not yet ``known``; without any, it is not watched."""
     tensors = {name: tensor for name, tensor in of_one_client(own).items() if name.split("[")[0] not in known}
     if not tensors:
@@ -32,7 +32,7 @@ def watching_tensors(own: OwnValues, known: set[str], hook: Callable[[], Any]) -
     known.update(name.split("[")[0] for name in reads.names)
     if reads.names:
         warnings.warn(
-            f"on_train_epoch_end reads {', '.join(map(repr, sorted(reads.names)[:3]))}. Each client has its own, "
+            f"{hook_name} reads {', '.join(map(repr, sorted(reads.names)[:3]))}. Each client has its own, "
             "and the hook sees only the first client's of its rank, but the mean of plain numbers. For a figure of "
             "all clients, use a torchmetrics object, or a persistent buffer, which is averaged.",
             stacklevel=1,
@@ -42,9 +42,9 @@ def watching_tensors(own: OwnValues, known: set[str], hook: Callable[[], Any]) -
 
 def of_one_client(own: OwnValues) -> dict[str, Tensor]:
     """The tensors that the module shows as one client has them, unless all clients of the rank have the same."""
-    found, results = {}, own.results()
+    found, gathered = {}, own._results.entries()
     for name, place in own.places.items():
-        if place.is_in_state_dict or name in results:
+        if place.is_in_state_dict or any(f"{path}.".startswith(f"{name}.") for path in gathered):
             continue
         owners = [
             *own.clients[:COMPARED],

@@ -77,7 +77,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             metrics = [(type(each).__name__ if name.startswith(HELD) else name, each) for name, each in metrics]
             MetricReads(module, metrics, lambda: federation.bank.bound).install(hooks, patches)
-        has_hooks = is_in_use("on_train_epoch_end", module) or is_in_use("on_validation_epoch_end", module)
+        ends = "on_train_epoch_end", "on_validation_epoch_end", "on_train_end", "on_fit_end"
+        has_hooks = any(is_in_use(hook, module) for hook in ends)
         has_hooks |= any(is_users(type(each).__module__) for each in vars(trainer)["callbacks"])
         if has_hooks and not (module._compiler_ctx or federation.algorithm.hides_clients):
             from lightning_fed.federation.checks.client_attributes import ClientAttributes

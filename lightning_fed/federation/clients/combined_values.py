@@ -73,6 +73,7 @@ class CombinedValues:
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._axes: dict[str, set[tuple[str, int]]] = {}  # by integer, the tensors' axes whose size it has always had
         self._always_rises: dict[str, bool] = {}  # likewise; in every turn, as a count of collected samples does
+        self._holds_data: dict[str, bool] = {}  # by place; a stored minibatch may have the shapes of weights
         self._sizes: set[str] = set()  # the integers that all ranks took for a cache's size when they last combined
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._unplaced = self._pending.copy()  # also after the start hooks
@@ -175,7 +176,7 @@ class CombinedValues:
     def weight_copies(self, stop: float = inf) -> dict[str, tuple[Tensor, int]]:
         """The same of the tensors in a moving average of the weights, or a similar collection."""
         copies, found = WeightCopies(self._module, self.detector.common), defaultdict[str, list[Tensor]](list)
-        for name in (name for name in self.places if name not in self._results):
+        for name in (name for name in self.places if not (name in self._results or self._holds_data.get(name))):
             for path, tensor in (each for value in self._all_of(name, stop) for each in copies.find(name, value)):
                 found[path].append(tensor.detach())
         return {path: (reduce(add, map(Tensor.double, tensors)), len(tensors)) for path, tensors in found.items()}

@@ -15,7 +15,8 @@ from lightning_fed.federation.clients.change_detector import wraps_layer
 from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.saved_values import SavedValues
 from lightning_fed.federation.clients.united_values import counters_in
-from lightning_fed.federation.clients.values import copied, detached, equal
+from lightning_fed.federation.clients.values import copied, detached, equal, has_entries
+from lightning_fed.federation.clients.weight_copies import holds_minibatch
 from lightning_fed.module_state.generators import is_generator
 from lightning_fed.module_state.installed_hooks import are_handles
 from lightning_fed.module_state.weight_views import warn_of_weight_views
@@ -25,6 +26,7 @@ class OwnValues(SavedValues):
     """The per-client values of a module, during and between the clients' turns."""
 
     _is_first_step = True
+    minibatch: Any = None  # of the present turn
 
     def begin_step(self, compares_all: bool) -> None:
         """A joint step begins; see :attr:`compares_all`."""
@@ -96,6 +98,7 @@ class OwnValues(SavedValues):
             self.put_away()
             self._client = client
             self._put(self._of.get(client, {}))
+        self.minibatch = None
         if self._is_first_step and len(self._found_by) > 1 and any(self._found_by.values()):
             from lightning_fed.federation.clients.shared_guards import warn_of_skipped_setup
 
@@ -125,6 +128,8 @@ class OwnValues(SavedValues):
         if had_turn and not place.is_registered:
             initial = self._begin[place.name] if is_contents and not place.in_plain_object else None
             self._results.end_turn(place.name, place.stored, initial)
+        if had_turn and place.name not in self._holds_data and has_entries(value):
+            self._holds_data[place.name] = holds_minibatch(value, self.minibatch, self.detector.common)
         if had_turn and type(value) is int and self._always_rises.get(place.name, True):
             self._always_rises[place.name] = type(earlier) is not int or value > earlier
         if had_turn and type(value) is bool and value is not earlier:

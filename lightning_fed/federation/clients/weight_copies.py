@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Iterator
 from functools import cached_property
+from itertools import islice, product
 from typing import Any
 
 from torch import Size, Tensor, nn, strided
 
-from lightning_fed.federation.clients.values import entries_of, is_object
+from lightning_fed.federation.clients.values import atoms_of, entries_of, equal, is_object
 
-DEPTH = 3
+DEPTH, MAX_PARTS = 3, 32
 
 
 class WeightCopies:
@@ -49,6 +50,14 @@ class WeightCopies:
         elif isinstance(value, dict) or is_object(value) or len(parts) <= DEPTH:  # not a replay buffer's entries
             for number, inner in enumerate(parts):
                 yield from self.find(f"{path}.{number}", inner, depth + 1)
+
+
+def holds_minibatch(value: Any, minibatch: Any, common: Container[int]) -> bool:
+    """Whether one of its first tensors equals one of the minibatch."""
+    tensors = (
+        [x for x in islice(atoms_of(each, common), MAX_PARTS) if type(x) is Tensor] for each in (value, minibatch)
+    )
+    return any(one.dim() and not one.is_nested and equal(one, other) for one, other in product(*tensors))
 
 
 def is_mask(tensor: Tensor) -> bool:

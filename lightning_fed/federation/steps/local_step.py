@@ -171,7 +171,7 @@ class LocalStep:
             if self.part is not part:  # else its turn goes on, with the rates that its hook has set
                 self.bank.training.entries.begin_turn()
             self.bank.bind_client(part.client)
-        self.part = part
+        self.part, self.bank.own.minibatch = part, part.batch
         self.passes.part, self.passes.seed, self.passes.weight = part, self.seed_of(part), part.weight
         seed_generators(self.passes.seed, self.device)
         self.show_context()
