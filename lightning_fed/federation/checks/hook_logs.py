@@ -1,4 +1,4 @@
-"""Warns if what epoch hooks log depends on how the work is divided among ranks."""
+"""Warns if what hooks log for an epoch depends on how the work is divided among ranks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class HookLogs:
         publish()
         trainer, count, self._num_outputs = self._trainer, self._num_outputs, 0
         stage = "train" if trainer.training else "test" if trainer.testing else "validation"
-        hooks = [f"on_{stage}_{moment}" for moment in ("start", "epoch_start", "epoch_end")]
+        hooks = [f"on_{stage}_{moment}" for moment in ("start", "epoch_start", "batch_start", "batch_end", "epoch_end")]
         results = (each for each in (trainer._results or {}).values() if each.meta.fx in hooks and each.is_tensor)
         logged = {each.meta.name: each for each in results if each._computed is not None}
         mine = {name: float(each._computed) for name, each in logged.items()}

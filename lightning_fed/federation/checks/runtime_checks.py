@@ -146,8 +146,8 @@ def agree_on_monitors(federation: Federation, trainer: Trainer) -> None:
             continue
         problem = f"The monitored metric {name!r} differs between ranks ({values}; None: not logged)"
         fix = (
-            "Log it in `validation_step`, where it is reduced over ranks, or with on_step=False, on_epoch=True"
-            f"{', or with sync_dist=True' * shares_data}. For a score that is no mean over "
+            "Log it in a step with on_step=False, on_epoch=True, where it is reduced over ranks"
+            f"{', or in a hook with sync_dist=True' * shares_data}. For a score that is no mean over "
             "samples, such as AUC, use a torchmetrics object."
         )
         if not (shares_data and name in are_new[0]):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partialmethod
 from typing import Any
 
@@ -12,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed._lightning import Trainer, _augment_message
-from lightning_fed._lightning.patches import Patch
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import completed
 
@@ -35,10 +36,35 @@ def gather_padded(
 
 
 def with_uneven_gathers(ranks: Ranks, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Run the hook. Its calls of ``all_gather`` would otherwise abort the process, or hang."""
+    with uneven_gathers(ranks):
+        return hook(*args, **kwargs)
+
+
+@contextmanager
+def uneven_gathers(ranks: Ranks, warning: str = "") -> Iterator[None]:
+    """Inside, torch's ``all_gather`` accepts tensors of unequal lengths, which would abort the process, or hang."""
+    is_inside = False
+
+    def gather(group: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        nonlocal is_inside
+        if is_inside or group is not (ranks.group or dist.group.WORLD) or len(args) < 2:
+            return original(group, *args, **kwargs)
+        own, is_inside = args[1] if isinstance(args[1], Tensor) else args[1][0], True
+        try:
+            if len({*map(tuple, ranks.gather_plain([*own.shape]))}) == 1:
+                return original(group, *args, **kwargs)
+            of_ranks = ranks.gather_files({str(ranks.global_rank): own.detach().cpu()})
+        finally:
+            is_inside = False
+        if warning:
+            warnings.warn(warning, stacklevel=1)
+        return fill(args[0], [*of_ranks.values()])
+
     try:
-        with Patch(dist.ProcessGroup, "allgather", partialmethod(all_gather, dist.ProcessGroup.allgather, ranks)):
-            return hook(*args, **kwargs)
+        with Patches() as patches:
+            for name in vars(dist.ProcessGroup).keys() & {"allgather", "all_gather_single", "_allgather_base"}:
+                patches.set(dist.ProcessGroup, name, partialmethod(gather, getattr(dist.ProcessGroup, name)))
+            yield
     except RuntimeError as error:
         _augment_message(
             error,
@@ -49,15 +75,12 @@ def with_uneven_gathers(ranks: Ranks, hook: Callable[..., Any], /, *args: Any, *
         raise
 
 
-def all_gather(group: Any, gather: Callable[..., Any], ranks: Ranks, /, *args: Any, **kwargs: Any) -> Any:
-    """Each output takes the shape of its rank's tensor."""
-    if group is not (ranks.group or dist.group.WORLD) or len(args) < 2 or isinstance(args[1], Tensor):
-        return gather(group, *args, **kwargs)
-    (outputs,), (own,) = args[:2]
-    with Patch(dist.ProcessGroup, "allgather", partialmethod(gather)):
-        if len({*map(tuple, ranks.gather_plain([*own.shape]))}) == 1:
-            return gather(group, *args, **kwargs)
-        of_ranks = ranks.gather_files({str(ranks.global_rank): own.detach().cpu()})
-    for output, theirs in zip(outputs, of_ranks.values()):
+def fill(outputs: Any, of_ranks: list[Tensor]) -> dist.Work:
+    """Each output takes the shape of its rank's tensor, and a single one that of their concatenation."""
+    if isinstance(outputs, Tensor):
+        outputs, of_ranks = [outputs], [(torch.cat if outputs.dim() == of_ranks[0].dim() else torch.stack)(of_ranks)]
+    elif not isinstance(outputs[0], Tensor):
+        (outputs,) = outputs
+    for output, theirs in zip(outputs, of_ranks):
         output.data = theirs.to(output.device)
     return completed(outputs)

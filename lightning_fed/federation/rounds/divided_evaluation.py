@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -14,8 +14,18 @@ from torchmetrics import Metric
 from lightning_fed._lightning import Trainer, is_overridden, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.values import copied, equal, named_tensors
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.uneven_gathers import uneven_gathers
 from lightning_fed.federation.exchange.unpaired_collectives import intercept_collectives
+from lightning_fed.federation.plan.sources.loaders import Strided
+from lightning_fed.federation.rounds.evaluation_data import UnpaddedSampler
 from lightning_fed.module_state.snapshot import INTERNAL, LARGE_BYTES
+
+UNEVEN = (
+    "Ranks have last evaluation minibatches of different sizes, since no sample is repeated, so all_gather returns "
+    "tensors of different lengths. An offset such as rank * len(batch) is wrong in that step. Compute it from those "
+    "lengths, or let the number of ranks divide the number of samples."
+)
 
 
 def warn_of_unwanted_sharding(loader: Any, trainer: Trainer, uses_distributed_sampler: bool) -> None:
@@ -29,6 +39,19 @@ def warn_of_unwanted_sharding(loader: Any, trainer: Trainer, uses_distributed_sa
             f"Ranks share the evaluation {what}, so {hook} sees only its rank's outputs. If it needs all, gather them "
             "there, use a torchmetrics object, or evaluate on one device."
         )
+
+
+def on_shared_loader(module: nn.Module, ranks: Ranks, loader: Any, batch_idx: int) -> AbstractContextManager[None]:
+    """Around a step. State is watched in the second one, since a first may set things up."""
+    if isinstance(loader, Strided):
+        return warning_of_carried_state(module) if batch_idx == 1 else nullcontext()
+    if not (isinstance(loader, DataLoader) and type(loader.sampler) is UnpaddedSampler and loader.batch_size):
+        return nullcontext()
+    fewest, more = divmod(len(loader.dataset), loader.sampler.num_replicas)  # type: ignore[arg-type]
+    left = fewest - batch_idx * loader.batch_size  # on the last rank, whose share is the smallest
+    if left < (loader.batch_size if loader.drop_last else 1):
+        return answering_collectives()
+    return uneven_gathers(ranks, UNEVEN) if more and left < loader.batch_size else nullcontext()
 
 
 @contextmanager

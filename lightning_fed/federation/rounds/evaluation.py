@@ -18,11 +18,10 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset
-from lightning_fed.federation.plan.sources.loaders import Strided
 from lightning_fed.federation.rounds.client_results import ClientResults, epoch_results
 from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
-from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, is_unpaired
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
 from lightning_fed.second_pass import on_unchanged_batch, transferred, unlogged
 
@@ -65,7 +64,7 @@ class Evaluation:
         self._collected = CollectedOutputs(module)
         self._clients = federation.class_for(ClientResults)(self._steps, ids, results)
         self.of_clients, self.id_of = self._clients.of_clients, self._clients.id_of
-        self._suffix = ""  # of the present loader's names
+        self._suffix, self._num_steps = "", 0  # of the present loader's names, and of the present epoch
         self._results: list[dict[str, Any]] = []  # of each loader, as Lightning is going to return them
         self._loaders_of: dict[str, set[str]] = {}  # of the published names that have no loader's suffix
 
@@ -77,14 +76,15 @@ class Evaluation:
     def step(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """One evaluation batch; returns the consensus model's output, else that of a single client, or None."""
         evaluate, output = self.federation.policy.evaluate, None
-        suffix = self._dataloader_suffix(args)
+        at, self._num_steps = args or (self._num_steps,), self._num_steps + 1  # a step need not take batch_idx
+        suffix = self._dataloader_suffix(at)
         self.federation.align_parameters()
         step = step if evaluate == "consensus" else on_unchanged_batch(step, batch)
         if suffix != self._suffix:
             self._end_loader()
             self._suffix = suffix
-        owner = self._steps.client = self._owner(args)
-        if evaluate in ("consensus", "both") and (owner is not None or self._is_my_turn(args)):
+        owner = self._steps.client = self._owner(at)
+        if evaluate in ("consensus", "both") and (owner is not None or self._is_my_turn(at)):
             # A single client goes on from what evaluation leaves, as without a federation; one that was not fitted here
             # has no bank.
             is_noticed = not self.federation.has_bank or self.federation.num_clients == 1
@@ -94,7 +94,7 @@ class Evaluation:
             with (
                 nullcontext() if is_noticed else self.federation.bank.own.unnoticed(),
                 self._global_values.step(owner, suffix) if is_split and owner is not None else nullcontext(),
-                self._on_shared_loader(args),
+                self._on_shared_loader(at),
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
@@ -102,7 +102,7 @@ class Evaluation:
                 self.federation.bank.absorb()
             self._end_global_step(batch)
         elif evaluate == "both":
-            self._skip_turn(partial(step, batch, *args, **kwargs), args)
+            self._skip_turn(partial(step, batch, *args, **kwargs), at)
         if evaluate != "consensus":
             with self._collected.unchanged() if evaluate == "both" else nullcontext():  # hooks see the consensus model
                 clients = self.federation.exchange.clients if owner is None else [owner]
@@ -129,7 +129,7 @@ class Evaluation:
 
     def publish(self) -> None:
         """Log the epoch; a collective call."""
-        evaluate, self._suffix = self.federation.policy.evaluate, ""
+        evaluate, self._suffix, self._num_steps = self.federation.policy.evaluate, "", 0
         if evaluate == "personal":
             self._clients.publish_personal()
         elif evaluate == "consensus":
@@ -172,7 +172,7 @@ class Evaluation:
             fix = "For personal models pass ClientLoaders, or load one with export_client and use a plain Trainer."
             if not federation.algorithm.has_consensus:
                 raise ValueError(f"{problem}, and {type(federation.algorithm).__name__} has no global model. {fix}")
-            if not args[0]:
+            if not any(args[:1]):
                 rank_zero_warn(f"{problem}, so the global model predicts. {fix}")
             return step(batch, *args, **kwargs)
         return self._steps.predict(owner, partial(step, batch, *args, **kwargs))
@@ -222,15 +222,14 @@ class Evaluation:
         return self._rank_in_turn(args) == ranks.global_rank
 
     def _on_shared_loader(self, args: tuple[Any, ...]) -> AbstractContextManager[None]:
-        """Around a step on a loader that ranks share. State is watched in the second; a first may set things up."""
+        """Around a step on a loader that ranks share."""
         loaders = self._loaders() if self.federation.ranks.world_size > 1 else []
         loader = next((each for each, at in loaders if at == args[1:]), None)
-        is_alone = bool(args) and is_unpaired(loader, args[0])
-        if not (is_alone or (args[:1] == (1,) and isinstance(loader, Strided))):
+        if loader is None:
             return nullcontext()
-        from lightning_fed.federation.rounds.divided_evaluation import answering_collectives, warning_of_carried_state
+        from lightning_fed.federation.rounds.divided_evaluation import on_shared_loader
 
-        return answering_collectives() if is_alone else warning_of_carried_state(self.module)
+        return on_shared_loader(self.module, self.federation.ranks.site, loader, args[0])
 
     def _has_idle_ranks(self, args: tuple[Any, ...]) -> bool:
         """Whether the current loader has too few batches to give each rank a turn."""
@@ -238,8 +237,7 @@ class Evaluation:
         return bool(batches < self.federation.ranks.site.world_size)
 
     def _rank_in_turn(self, args: tuple[Any, ...]) -> int:
-        batch_index = int(args[0]) if args else 0
-        return batch_index % self.federation.ranks.site.world_size
+        return int(args[0]) % self.federation.ranks.site.world_size
 
     def _dataloader_suffix(self, args: tuple[Any, ...]) -> str:
         return f"/dataloader_idx_{args[1]}" if len(args) > 1 else ""

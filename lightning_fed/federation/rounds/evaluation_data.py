@@ -168,14 +168,6 @@ class UnpaddedSampler(DistributedSampler[int]):
         return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
 
 
-def is_unpaired(loader: Any, batch_idx: int) -> bool:
-    """Whether the last rank, whose share of the loader's samples is the smallest, has no such minibatch."""
-    if not (isinstance(loader, DataLoader) and type(loader.sampler) is UnpaddedSampler and loader.batch_size):
-        return False
-    fewest = len(loader.dataset) // loader.sampler.num_replicas  # type: ignore[arg-type]
-    return fewest < batch_idx * loader.batch_size + (loader.batch_size if loader.drop_last else 1)
-
-
 def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, evaluate: str) -> DataLoader[Any]:
     """Let the ranks share the samples of an evaluation loader.
 
