@@ -171,6 +171,9 @@ def test_common_test_and_prediction_data_warn():
         trainer.test(trainer.lightning_module, data()[1], verbose=False)
     with pytest.warns(UserWarning, match="belongs to no client, so the global model predicts"):
         trainer.predict(trainer.lightning_module, data()[1])
+    trainer.lightning_module.predict_step = lambda batch: len(batch[0])  # without batch_idx
+    with pytest.warns(UserWarning, match="belongs to no client, so the global model predicts"):
+        assert sum(trainer.predict(trainer.lightning_module, data()[1])) == len(data()[1].dataset)
 
 
 @pytest.mark.parametrize(("finetune_lr", "expected"), [(None, 0.1), (0.3, 0.3)])

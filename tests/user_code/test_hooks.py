@@ -10,8 +10,9 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
+from torch.utils.data import DataLoader
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 
 ONCE = ["setup", "configure_model", "on_fit_start", "on_train_start", "on_train_epoch_start", "on_train_epoch_end"]
 OF_EACH_CLIENT = [
@@ -158,3 +159,28 @@ def test_a_manual_step_may_call_its_own_optimizer_step():
     for each in expected, module:
         silent_trainer(FedAvgStrategy(num_clients=2, seed=0), max_epochs=1).fit(each, loaders(clients(2))[0])
     torch.testing.assert_close(module.state_dict(), expected.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:.*within a round")
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
+def test_weights_may_be_swapped_in_the_hooks_that_set_the_mode_of_a_validation_within_a_round(strategy):
+    class Swaps(Classifier):
+        def on_validation_model_eval(self):
+            super().on_validation_model_eval()
+            self.kept = self.net[0].weight.detach().clone()
+            self.net[0].weight.data.zero_()
+
+        def validation_step(self, batch, batch_idx):
+            assert not self.net[0].weight.any()
+
+        def on_validation_model_train(self):
+            super().on_validation_model_train()
+            self.net[0].weight.data.copy_(self.kept)
+
+    weights = []
+    for kind in (Swaps, Classifier):
+        pl.seed_everything(0, verbose=False)
+        trainer = silent_trainer(strategy(num_clients=3), max_epochs=1, val_check_interval=1)
+        trainer.fit(module := kind(), DataLoader(clients(3), 4), DataLoader(clients(3), 64))
+        weights.append(module.net[0].weight)
+    assert torch.equal(*weights)

@@ -155,6 +155,7 @@ class Companion(EngineCallback):
             patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
+        patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "on_run_start", partial(self._start_validation, trainer))
         self._follow_epoch_hooks(trainer)
 
     def _follow_epoch_hooks(self, trainer: Trainer) -> None:
@@ -261,9 +262,8 @@ class Companion(EngineCallback):
             cut_round(federation, is_last=stops or 0 < trainer.max_steps <= trainer.global_step)
         self.fit.between_steps.end_epoch()
 
-    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if trainer.state.fn != "fit" or trainer.sanity_checking:
-            return
+    def _start_validation(self, trainer: Trainer, run_hooks: Callable[[], None]) -> None:
+        """Before ``on_validation_model_eval``, which precedes all callbacks and may swap weights in too."""
         self.fit.between_steps.before_validation()
         fit_loop = trainer.fit_loop
         if fit_loop.epoch_loop._is_training_done or (trainer.should_stop and fit_loop._can_stop_early):
@@ -272,7 +272,8 @@ class Companion(EngineCallback):
             interval = f"val_check_interval={getattr(trainer, 'val_check_interval', 'a time')}"
             warn_of_last_model(self.federation, f"validation ({interval})", "validate once an epoch")
         self.fit.running.enter_validation()
-        self.federation.consensus.refresh()  # before other callbacks, which may swap weights in
+        self.federation.consensus.refresh()
+        run_hooks()
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.fit.evaluation.publish()
