@@ -90,8 +90,7 @@ SITES = {
     "two validation loaders": "evaluation loaders=2",
     "schedule": r"'T_max': 5.*estimated_stepping_batches",
 }
-OWN = {"no data": "(cannot open its training data|failed with ValueError)"}
-OWN_TOLERANT = {"no data": "(no training data|failed with ValueError)"}
+OWN = {"no data": "(no training data|failed with ValueError)"}
 
 
 @pytest.mark.parametrize(
@@ -100,7 +99,7 @@ OWN_TOLERANT = {"no data": "(no training data|failed with ValueError)"}
         ({}, EVERYWHERE | SHARED | COLLECTIVE),
         ({"data": "own"}, EVERYWHERE | OWN | COLLECTIVE | SITES),
         ({"on_peer_loss": "drop"}, EVERYWHERE | SHARED),
-        ({"on_peer_loss": "drop", "data": "own"}, EVERYWHERE | OWN_TOLERANT),
+        ({"on_peer_loss": "drop", "data": "own"}, EVERYWHERE | OWN),
     ],
     ids=["shared", "own", "shared, fault-tolerant", "own, fault-tolerant"],
 )
