@@ -34,7 +34,7 @@ def divert_trackers(patches: Patches, instead: Callable[..., Any], loggers: Iter
     if (run := getattr(wandb, "run", None)) is not None:
         places += [(wandb, "log"), (run, "log")]
     places += [(each.FileWriter, "add_event") for each in map(sys.modules.get, TENSORBOARD) if each is not None]
-    for owner, name in places:
+    for owner, name in (place for place in places if hasattr(*place)):  # a stub may lack it
         divert(patches, owner, name, instead)
 
 

@@ -54,10 +54,9 @@ class WeightCopies:
 
 def holds_minibatch(value: Any, minibatch: Any, common: Container[int]) -> bool:
     """Whether one of its first tensors equals one of the minibatch. Single numbers may be equal by chance."""
-    tensors = (
-        [x for x in islice(atoms_of(each, common), MAX_PARTS) if type(x) is Tensor] for each in (value, minibatch)
-    )
-    return any(one.numel() > 1 and not one.is_nested and equal(one, other) for one, other in product(*tensors))
+    parts = (islice(atoms_of(each, common), MAX_PARTS) for each in (value, minibatch))
+    tensors = ([x for x in each if type(x) is Tensor and not x.is_nested and x.numel() > 1] for each in parts)
+    return any(one.dtype == other.dtype and equal(one, other) for one, other in product(*tensors))
 
 
 def is_mask(tensor: Tensor) -> bool:
