@@ -7,7 +7,7 @@ import pytest
 import torch
 from federations import FEATURES
 from gpu.training import SaveAfter, assert_same, fit, strategy
-from gpu_behavior import HOOKS, STEP_HOOKS, DemandingNet, OddNet, alignment_check
+from gpu_behavior import HOOKS, STEP_HOOKS, DemandingNet, OddNet, alignment_check, assert_aligned
 from torch import nn
 
 from lightning_fed.callbacks import Grokfast, SharpnessAware
@@ -46,6 +46,12 @@ def test_result_equals_that_of_plain_views_and_resumes(case, hooks, tmp_path, mo
     monkeypatch.setattr(Rows, "align", lambda rows: None)
     assert_same(whole, run(case, partial(OddNet, torch.optim.Adam), [expected]), tolerance=1e-5)
     torch.testing.assert_close(seen.losses, expected.losses)
+
+
+def test_the_hooks_of_the_sanity_check_find_aligned_parameters_too():
+    hooks = "on_validation_batch_end", "on_validation_epoch_end", "on_sanity_check_end"
+    check = pl.callbacks.LambdaCallback(**dict.fromkeys(hooks, lambda trainer, module, *_: assert_aligned(module)))
+    assert fit(strategy("fedavg"), "cpu", OddNet, callbacks=[check], num_sanity_val_steps=1).global_step
 
 
 class Spectral(OddNet):

@@ -100,6 +100,7 @@ class Evaluation:
                 output = step(batch, *args, **kwargs)
             if is_first:
                 self.federation.bank.absorb()
+                self.federation.align_parameters()
             self._end_global_step(batch)
         elif evaluate == "both":
             self._skip_turn(partial(step, batch, *args, **kwargs), at)
