@@ -18,12 +18,14 @@ def watch_first_rank_writes(federation: Any, patches: Patches) -> None:
     own, bank, ranks = patches.enter_context(Patches()), federation.bank, federation.ranks
     if federation.round or ranks.site.world_size < ranks.world_size or not (bank.buffers.width or bank.counters.width):
         return
+    at_start = [vector.clone() for vector in bank.consensus[1:]]  # a validation within the round replaces them
 
     def written(slots: list[int]) -> list[str]:
         names, tolerance = [], 1e-5 if ranks.global_rank == 0 else 0  # on other ranks, any update counts
         for kind, layers in ((1, bank.buffer_layers), (2, bank.counter_layers)):
             rows = bank.matrices[kind].matrix[slots]
-            initial = bank.consensus[kind].to(rows)
+            has_grown = len(at_start[kind - 1]) != rows.shape[1]
+            initial = (bank.consensus[kind] if has_grown else at_start[kind - 1]).to(rows)
             is_kept = torch.isclose(rows, initial, tolerance, tolerance / 1000, equal_nan=True).all(dim=0).cpu()
             parts = is_kept.split([layer.size for layer in layers]) if layers else ()
             names += [layer.name for layer, part in zip(layers, parts) if not part.all()]

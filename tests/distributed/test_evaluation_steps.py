@@ -11,7 +11,8 @@ from ranks import run_ranks
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import CatMetric
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed.data import FederatedDataset
 
 pytestmark = pytest.mark.integration
 
@@ -89,3 +90,27 @@ def fit():
 
 def test_ranks_take_turns_on_a_step_without_batch_idx():
     assert run_ranks(2, fit) == [([*range(7)], 3)] * 2
+
+
+class Normalizes(Net):
+    def __init__(self):
+        super().__init__()
+        self.net.insert(0, torch.nn.BatchNorm1d(FEATURES))
+
+    def validation_step(self, batch):
+        pass
+
+
+def warnings_of_early_validation():
+    data = TensorDataset(torch.arange(40.0 * FEATURES).view(40, FEATURES), torch.zeros(40, 1))
+    trainer = silent_trainer(GossipStrategy(num_clients=2, timeout=20), 2, max_epochs=1, val_check_interval=2)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.fit(
+            Normalizes(), DataLoader(FederatedDataset(data, [range(24), range(24, 40)]), 8), DataLoader(data, 8)
+        )
+    return " ".join(str(each.message) for each in caught)
+
+
+def test_a_validation_within_the_first_round_does_not_hide_that_a_client_has_changed_its_buffers():
+    assert "Only the first rank's clients" not in run_ranks(2, warnings_of_early_validation)[0]
