@@ -1,7 +1,7 @@
 """SAM's second pass: repeats a training step from the state that it first saw, and discards the side effects.
 
-Call :meth:`Replay.record` before the first pass and :meth:`Replay.settle` after its backward pass. Then perturb the
-weights, and repeat the step inside :meth:`Replay.rewound`.
+Call :meth:`Replay.record` before the first pass, run that inside ``logs.first_pass()``, and call :meth:`Replay.settle`
+after its backward pass. Then perturb the weights, and repeat the step inside :meth:`Replay.rewound`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
-from lightning_fed.second_pass import frozen, muted_loggers, random_state, restore_random_state, unlogged
+from lightning_fed.second_pass import frozen, muted_loggers, random_state, restore_random_state
+from lightning_fed.sharpness.log_overrides import LogOverride
 
 BACKWARD_HOOKS = "on_before_backward", "on_after_backward"
 
@@ -56,7 +57,7 @@ class Replay:
 
     def __init__(self, module: LightningModule, weights: Sequence[Tensor]) -> None:
         self.module, self.weights, self._trainer = module, weights, module.trainer
-        parts = [*module.modules()]
+        parts, self.logs = [*module.modules()], LogOverride(module)
         self._loggers = [part for part in parts if isinstance(part, LightningModule)]
         # Accuracy and its like cost more than a small model's step, so they are frozen instead of evaluated again.
         self._scores = [part for part in parts if isinstance(part, Metric) and part.is_differentiable is False]
@@ -94,7 +95,7 @@ class Replay:
     def adopt(self, recording: Recording, earlier: Replay) -> None:
         """Take over a recording from before other weights became trainable."""
         earlier.learn()  # only it can still tell whether the step has replaced a weight's data
-        self._writes_weights = earlier._writes_weights
+        self._writes_weights, self.logs = earlier._writes_weights, earlier.logs
         copies = dict(zip(earlier._dense, recording.weights or ()))
         recording.weights = [copies.get(weight, now) for weight, now in zip(self._dense, self.copy_weights())]
         recording.state.discard(self._skip)
@@ -139,7 +140,7 @@ class Replay:
                 stack.callback(restore_random_state, random_state(self.module))
                 restore_random_state(recording.random)
             for part in self._loggers:
-                stack.enter_context(unlogged(part))
+                stack.enter_context(self.logs.second_pass(part))
             stack.enter_context(muted_loggers(self.module))
             for metric, updates in zip(self._scores, recording.updates):
                 stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))

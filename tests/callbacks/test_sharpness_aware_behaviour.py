@@ -20,7 +20,7 @@ from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient, SharpnessAware
 from lightning_fed.module_state import snapshot
 from lightning_fed.second_pass import untraced
-from lightning_fed.sharpness import RhoSteps, perturbed, replay
+from lightning_fed.sharpness import RhoSteps, log_overrides, perturbed, replay
 
 # ------------------------------------------------------------------------------------------------------- what moves
 
@@ -165,7 +165,7 @@ def test_each_guard_is_needed(guard: str, monkeypatch: Any) -> None:
     elif guard == "buffers":
         monkeypatch.setattr(snapshot, "restore_tensor", no_guard)
     else:
-        monkeypatch.setattr(replay, {"log": "unlogged", "metric": "frozen"}[guard], no_guard)
+        monkeypatch.setattr(*{"log": (log_overrides, "unlogged"), "metric": (replay, "frozen")}[guard], no_guard)
     assert differences(traces(), traces(SharpnessAware(0.5))) == {guard}
 
 

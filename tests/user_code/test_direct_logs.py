@@ -1,5 +1,6 @@
 """A step that calls W&B or a logger itself logs once for each client's minibatch, in the order of the steps."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -68,3 +69,52 @@ def test_a_users_own_second_pass_may_log(rows):
     with untraced(Direct()):
         wandb.log({"step": 7})
     assert rows() == [7]
+
+
+class Normalizes(training.Net):
+    """Divides its loss by the latest logged value, which either the step or ``log`` keeps."""
+
+    def __init__(self, in_log, in_place, is_manual):
+        super().__init__(norm=False)
+        self.in_log, self.in_place, self.automatic_optimization = in_log, in_place, not is_manual
+        self.latest = {"loss": torch.ones(())}
+
+    def keep(self, value):
+        self.latest["loss"].copy_(value) if self.in_place else self.latest.update(loss=value)
+
+    def log(self, name, value, **options):
+        super().log(name, value, **options)
+        if self.in_log and name == "train/loss":
+            self.keep(value.detach())
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        if not self.in_log:
+            self.keep(loss.detach())
+        loss = loss / self.latest["loss"].clone()
+        if self.automatic_optimization:
+            return loss
+        self.optimizers().zero_grad()
+        self.manual_backward(loss)
+        self.optimizers().step()
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(("name", "is_manual"), [("auto", False), ("fedavg", False), ("fedavg", True)])
+def test_sam_repeats_a_log_method_that_keeps_values(name, is_manual, in_place):
+    kinds = (partial(Normalizes, in_log, in_place, is_manual) for in_log in (True, False))
+    fits = [training.fit(training.strategy(name), "cpu", kind, callbacks=SharpnessAware(0.5)) for kind in kinds]
+    training.assert_same(*fits, tolerance=0)
+
+
+@pytest.mark.parametrize("name", ["auto", "fedavg"])
+def test_sam_does_not_repeat_a_log_method_that_only_passes_values_on(name):
+    received = []
+
+    class PassesOn(training.Net):
+        def log(self, name, value, **options):
+            super().log(name, value, **options)
+            received.append(name)
+
+    trainer = training.fit(training.strategy(name), "cpu", PassesOn, max_epochs=1, callbacks=SharpnessAware())
+    assert received.count("train/loss") == 8 and "log" not in vars(trainer.lightning_module)

@@ -264,7 +264,10 @@ class SharpnessAware(GradientCallback, EngineCallback):
             return self._first_training_step(*args)
         recording = (replay := self._current_replay(module)).record(args := repeatable(args))
         # Only the forward pass asks DDP whether gradients are going to be reduced.
-        with self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext():
+        with (
+            self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext(),
+            replay.logs.first_pass(),
+        ):
             output = self._first_training_step(*args)
         loss = loss_of(output, trainer.accumulate_grad_batches)
         if loss is not None:

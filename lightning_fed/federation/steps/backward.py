@@ -108,7 +108,8 @@ class Backward:
         self._first = FirstPass(step, recording, self.seed, self.weight)
         self.manual = ManualReplay(self._replay, step, recording) if is_manual else None
         try:
-            output = with_copied_tensors(step())
+            with replay.logs.first_pass():
+                output = with_copied_tensors(step())
         finally:
             self.manual = None
         if self._replay is not replay:  # the step has unfrozen parameters
