@@ -9,10 +9,11 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import Classifier, clients, loaders, samples, silent_trainer
 from torch.utils.data import DataLoader
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy
+from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy
+from lightning_fed.data import ClientLoaders
 
 ONCE = ["setup", "configure_model", "on_fit_start", "on_train_start", "on_train_epoch_start", "on_train_epoch_end"]
 OF_EACH_CLIENT = [
@@ -73,6 +74,23 @@ def test_hooks_are_called_as_often_as_the_table_says() -> None:
     assert {hook: module.called[hook] for hook in OF_EACH_CLIENT} == dict.fromkeys(OF_EACH_CLIENT, 3 * 2)
     assert callback.called == {"on_train_batch_start": 2, "on_train_batch_end": 2} and trainer.global_step == 2
     assert module.sizes == [4] * 12
+
+
+@pytest.mark.parametrize("kind, options", [(FedAvgStrategy, {"cohort_size": 2}), (EControlStrategy, {})])
+def test_end_hooks_find_their_step_processed(kind, options):
+    class Reads(Classifier):
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            progress = self.trainer.fit_loop.epoch_loop.batch_progress
+            assert progress.current.processed == batch_idx + 1 and progress.total.processed == progress.total.ready
+            assert progress.current.completed == batch_idx
+            lengths.setdefault(self.current_epoch, set()).add(self.trainer.num_training_batches)
+            steps[self.current_epoch] = {batch_idx + 1}
+
+    lengths, steps = {}, {}
+    trainer = silent_trainer(kind(num_clients=3, **options), max_epochs=3)
+    trainer.fit(Reads(), ClientLoaders([DataLoader(samples(size), 4) for size in (8, 16, 24)]))
+    assert lengths == steps and len(steps) == 3
+    assert trainer.fit_loop.epoch_loop.batch_progress.total.processed == trainer.global_step
 
 
 def test_a_hook_writes_into_the_client_whose_step_it_is() -> None:

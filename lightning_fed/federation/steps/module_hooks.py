@@ -228,16 +228,19 @@ class ModuleHooks:
 
     @contextmanager
     def _counted(self, part: ClientBatch) -> Iterator[None]:
-        """``global_step`` counts the step that was just taken, which Lightning does after the last client's."""
+        """``global_step`` and ``batch_progress`` count this step, which Lightning does after the last client's."""
         loop = self.module.trainer.fit_loop
         steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         is_early = part.steps_optimizer and not ends_window(self.local)
         before, steps.completed = steps.completed, steps.completed + 1 if is_early else steps.ready
+        loop.epoch_loop.batch_progress.increment_processed()
         try:
             with Patch(loop, "_should_accumulate", bool) if is_early else nullcontext():
                 yield
         finally:
             steps.completed = before
+            for batches in loop.epoch_loop.batch_progress.total, loop.epoch_loop.batch_progress.current:
+                batches.processed -= 1  # type: ignore[attr-defined]
 
     # --------------------------------------------------------------------------------------------- around a step
 

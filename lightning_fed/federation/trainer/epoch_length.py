@@ -89,7 +89,8 @@ class EpochLength:
         batches = self._trainer.fit_loop.epoch_loop.batch_progress
         if self._has_epoch and not self._is_starting and batches.is_last_batch:
             return int(batches.current.ready)
-        done = 0 if self._is_starting else batches.current.processed
+        ended = batches.current.ready - self._trainer.strategy.fit.is_within_joint_step
+        done = 0 if self._is_starting else min(ended, batches.current.processed)  # clients' end hooks find one more
         if self._has_epoch and done and federation.round == federation.epoch_start and not federation.joint_index:
             return done  # it has ended early
         if not (self._has_epoch and sampler.knows_later_rounds and (sampler.foresees or federation.has_asked_rule)):
