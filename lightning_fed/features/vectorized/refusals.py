@@ -13,10 +13,10 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import DoublePrecision, HalfPrecision, rank_zero_warn
 from lightning_fed.features.vectorized.below_vmap import map_tensors
+from lightning_fed.features.vectorized.optimizer_trial import stacking_problem
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.direct_calls import loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.optimizer_trials import stacking_problem
 from lightning_fed.federation.steps.vectorizable import CannotVectorize, check_step_settings
 from lightning_fed.module_state.snapshot import Snapshot
 
