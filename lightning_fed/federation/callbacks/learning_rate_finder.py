@@ -75,6 +75,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
             gradient_clip_algorithm=trainer.gradient_clip_algorithm,
             default_root_dir=stack.enter_context(TemporaryDirectory()),
             logger=trainer.logger is not None and DummyLogger(),
+            log_every_n_steps=trainer.log_every_n_steps,
             enable_checkpointing=False,
             enable_model_summary=False,
             enable_progress_bar=False,
