@@ -47,6 +47,29 @@ def test_it_yields_every_training_sample_and_does_not_change_the_fit(name, reloa
     assert weights(trainer) == weights(run())
 
 
+@pytest.mark.parametrize("form", [dict, CombinedLoader, lambda loaders: [*loaders.values()]])
+def test_it_shows_the_members_of_a_collection(form, recwarn):
+    class OnFirst(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.w = torch.nn.Parameter(torch.ones(()))
+
+        def training_step(self, batch, batch_idx):
+            return self.w * batch[0].sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    loaders = {0: DataLoader(table(16), 2), 1: DataLoader(table(16), 2)}
+    (trainer := silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1)).fit(OnFirst(), data := form(loaders))
+    shown = trainer.train_dataloader
+    assert shown[1] is loaders[1]
+    assert not hasattr(shown, "items") if isinstance(data, list) else dict(shown.items()) == loaders
+    assert not [each for each in recwarn if "count the loaders" in str(each.message)]
+    with pytest.warns(UserWarning, match="count the loaders"):
+        assert len(shown) == trainer.num_training_batches == 4
+
+
 @pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
 def test_a_loader_that_a_hook_puts_into_the_trainer_is_ignored_with_a_warning(hook):
     def replace(trainer, module):

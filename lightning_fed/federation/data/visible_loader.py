@@ -9,7 +9,7 @@ from typing import Any, SupportsIndex
 import numpy as np
 from torch.utils.data import DataLoader, Subset
 
-from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning import CombinedLoader, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
@@ -24,7 +24,9 @@ def show_minibatches(trainer: Trainer, length: Callable[[float], float], patches
         combined = loop._combined_loader
         loader = combined._joint_loader = combined.flattened[0]
         if isinstance(loader, PlanLoader) or (type(loader) is DataLoader and isinstance(loader.dataset, JointDataset)):
-            visible: Any = object.__new__(VisibleSources if isinstance(loader, PlanLoader) else VisibleLoader)
+            is_collection = isinstance(getattr(loader, "original", None), CombinedLoader)
+            kind = VisibleCollection if is_collection else VisibleSources
+            visible: Any = object.__new__(kind if isinstance(loader, PlanLoader) else VisibleLoader)
             visible.__dict__, visible._length, combined._iterables = vars(loader), length, visible
 
     def after_loading(load_states: Callable[[], None]) -> None:
@@ -152,6 +154,24 @@ class VisibleSources(OfEpoch, PlanLoader):
                 "derive from it, such as a normalization. Combine the result over ranks, or compute it before the fit."
             )
         return pooled(self.hosted_minibatches())
+
+
+class VisibleCollection(VisibleSources):
+    """Also stands for the user's dictionary or list of loaders, which plain Lightning shows."""
+
+    def __getattr__(self, name: str) -> Any:
+        is_of_mapping = name in ("keys", "values", "items", "get")
+        return getattr(self.original.iterables, name) if is_of_mapping else super().__getattr__(name)
+
+    def __getitem__(self, key: Any) -> Any:
+        return self.original.iterables[key]
+
+    def __len__(self) -> int:
+        rank_zero_warn(
+            "len(trainer.train_dataloader) is the number of Trainer steps per epoch, while plain Lightning would count "
+            "the loaders in this collection. For the steps in both, use trainer.num_training_batches."
+        )
+        return super().__len__()
 
 
 def pooled(minibatches: Iterable[Any]) -> Iterator[Any]:
