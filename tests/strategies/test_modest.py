@@ -495,7 +495,7 @@ def test_a_schedule_of_unknown_nodes() -> None:
 def test_the_name_is_enough() -> None:
     trainer = silent_trainer("modest")
     assert isinstance(trainer.strategy, MoDeSTStrategy) and trainer.strategy.rules.sample_size == 10
-    with pytest.raises(ValueError, match="sample_size=10 is larger than num_clients=1: lower the sample size"):
+    with pytest.raises(ValueError, match="sample_size=10 is larger than num_clients=1: add clients, or pass"):
         trainer.fit(Classifier(), *loaders(clients(1)))  # one client a process, unless the strategy is told
 
 

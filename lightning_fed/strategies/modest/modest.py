@@ -411,6 +411,6 @@ class HashSample(Participation):
     def validate(self, num_clients: int) -> None:
         if self.strategy.rules.sample_size > num_clients:
             raise ValueError(
-                f"sample_size={self.strategy.rules.sample_size} is larger than num_clients={num_clients}: lower the "
-                "sample size, or add clients."
+                f"sample_size={self.strategy.rules.sample_size} is larger than num_clients={num_clients}: add clients, "
+                f"or pass MoDeSTStrategy(sample_size={num_clients}) or less."
             )
