@@ -177,6 +177,33 @@ def test_only_a_schedule_of_the_wrong_length_warns(schedule):
             assert trainer.optimizers[0].param_groups[0]["lr"] < 0.01
 
 
+class PerEpoch(Slope):
+    def configure_optimizers(self):
+        optimizers, (config,) = super().configure_optimizers()
+        return optimizers, [config["scheduler"]]
+
+
+class StepsInOptimizerStep(PerEpoch):
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer.step(closure=optimizer_closure)
+        self.lr_schedulers().step()
+
+
+class StepsInEndHook(PerEpoch):
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.lr_schedulers().step()
+
+
+@pytest.mark.parametrize("kind", [PerEpoch, StepsInOptimizerStep, StepsInEndHook])
+@pytest.mark.parametrize("length, schedule_by", [(20, "trainer_steps"), (10, "trainer_steps"), (20, "client_steps")])
+def test_a_hook_that_steps_a_scheduler_declared_per_epoch(kind, length, schedule_by, recwarn):
+    warnings.simplefilter("always")
+    module = kind(partial(lr_scheduler.CosineAnnealingLR, T_max=length))
+    fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), module)
+    is_too_long = kind is not PerEpoch and (length, schedule_by) == (20, "trainer_steps")
+    assert sum("length of CosineAnnealingLR" in str(each.message) for each in recwarn) == is_too_long
+
+
 @pytest.mark.parametrize(
     "factor", [lambda step: 0.835**step, partial(lambda period, step: 0.5 ** (step // period), 15)]
 )

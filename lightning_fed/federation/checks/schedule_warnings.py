@@ -32,6 +32,8 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
     is_known = step_schedulers(trainer) and (was_sized or federation.policy.schedule_by == "client_steps")
     if not ((has_warned := warn_of_schedule_length(federation, trainer)) or is_known):
         watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+    if not has_warned:
+        watch_further_schedulers(federation, trainer, patches)
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
     least, most = pooled_steps(federation, epochs)
     if trainer.max_steps >= 0 or least <= 1.3 * steps:
@@ -49,6 +51,20 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
         watch_step_reads(trainer, report, patches)
     if federation.policy.schedule_by != "client_steps" and not has_warned:
         warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
+
+
+def watch_further_schedulers(federation: Federation, trainer: Trainer, patches: Patches) -> None:
+    """Check the lengths again once a hook has stepped a scheduler that is declared per epoch."""
+    known = step_schedulers(trainer)
+
+    def check(on_advance_end: Callable[..., None], *args: Any) -> None:
+        if any(is_ahead(scheduler, trainer) for scheduler in others):
+            others.clear()
+            warn_of_schedule_length(federation, trainer)
+        on_advance_end(*args)
+
+    if others := [each.scheduler for each in trainer.lr_scheduler_configs if each.scheduler not in known]:
+        patches.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", check)
 
 
 def warn_of_stored_length(federation: Federation, module: LightningModule, epochs: int, steps: int) -> None:
@@ -87,8 +103,13 @@ def step_schedulers(trainer: Trainer) -> list[Any]:
     module, configs = trainer.lightning_module, trainer.lr_scheduler_configs
     known = [config.scheduler for config in configs]
     by_hand = [each for each in vars(module).values() if isinstance(each, LRScheduler) and each not in known]
-    per_step = [config.scheduler for config in configs if config.interval == "step"]
+    per_step = [each.scheduler for each in configs if each.interval == "step" or is_ahead(each.scheduler, trainer)]
     return [*(per_step if module.automatic_optimization else known), *by_hand]
+
+
+def is_ahead(scheduler: Any, trainer: Trainer) -> bool:
+    """Whether it has advanced more than once per epoch."""
+    return isinstance(count := getattr(scheduler, "last_epoch", None), int) and count > trainer.current_epoch + 1
 
 
 def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
