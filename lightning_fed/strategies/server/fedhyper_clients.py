@@ -65,7 +65,7 @@ class FedHyperCLStrategy(ServerStrategy):
         b = self.b[local.slots]
         g *= b
         if local.step > 0:
-            u = (-local.rates * g).to(self.u.dtype)
+            u = (-local.rates * g).to(self.D.dtype)
             agreement = (u * self.u[local.slots]).sum(dim=1) + 0.1 / len(self.cohort) * (u @ self.D)
             self.b[local.slots] = (b * (1 + agreement.unsqueeze(1)).clamp(max=1.1)).clamp(0.1, 10.0)
             self.u[local.slots] = u
