@@ -12,6 +12,7 @@ from torch.optim import SGD, Adagrad, Adam, AdamW
 from lightning_fed import PersonalizedStrategy, client_models
 from lightning_fed.compression import Identity
 from lightning_fed.federation.steps.rules import Proximal
+from lightning_fed.strategies.distillation.prototypes import PrototypeStrategy
 
 pytestmark = pytest.mark.gpu
 
@@ -36,7 +37,11 @@ def test_mixed_precision_follows_float32(name, tmp_path):
         if isinstance(trainer.strategy, PersonalizedStrategy):  # some train no global head
             trainer.save_checkpoint(tmp_path / "run.ckpt")
             found = client_models(tmp_path / "run.ckpt")[0]
-        return head_of(found).clone()
+        head = head_of(found).clone()
+        if isinstance(trainer.strategy, PrototypeStrategy):  # half precision omits the part that all logits share
+            known = trainer.strategy.known.cpu() > 0
+            head[known] -= head[known].mean(dim=0)
+        return head
 
     torch.manual_seed(0)
     initial, exact = Net(norm=False).net[4].weight.detach(), weights()
