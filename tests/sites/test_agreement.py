@@ -90,7 +90,7 @@ SITES = {
     "two validation loaders": "evaluation loaders=2",
     "schedule": r"'T_max': 5.*estimated_stepping_batches",
 }
-OWN = {"no data": "(no training data|failed with ValueError)"}
+OWN = {"no data": "no training data|cannot open its training data|failed with ValueError"}  # its own error, or theirs
 
 
 @pytest.mark.parametrize(
