@@ -204,6 +204,17 @@ def test_a_hook_that_steps_a_scheduler_declared_per_epoch(kind, length, schedule
     assert sum("length of CosineAnnealingLR" in str(each.message) for each in recwarn) == is_too_long
 
 
+@pytest.mark.parametrize("kind", [Slope, Manual, StepsInEndHook, PerEpoch])
+@pytest.mark.parametrize("step, is_missed", [(5, False), (12, True), (100, False)])
+@pytest.mark.parametrize("has_milestones", [False, True])
+def test_a_decay_that_only_the_steps_of_all_clients_would_reach(kind, step, is_missed, has_milestones, recwarn):
+    warnings.simplefilter("always")
+    schedule = partial(lr_scheduler.StepLR, step_size=step)
+    schedule = partial(lr_scheduler.MultiStepLR, milestones=[2, step]) if has_milestones else schedule
+    fit(fed.FedAvgStrategy(num_clients=3), kind(schedule))
+    assert sum("StepLR does not match" in str(each.message) for each in recwarn) == (is_missed and kind is not PerEpoch)
+
+
 @pytest.mark.parametrize(
     "factor", [lambda step: 0.835**step, partial(lambda period, step: 0.5 ** (step // period), 15)]
 )

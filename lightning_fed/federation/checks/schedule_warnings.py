@@ -9,7 +9,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
@@ -21,19 +21,25 @@ from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.rate_jumps import watch_rate_jumps
 
 
-def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable[[], bool], patches: Patches) -> None:
+def watch_schedules(
+    federation: Federation,
+    trainer: Trainer,
+    estimate: Callable[[], float],
+    is_sized: Callable[[], bool],
+    patches: Patches,
+) -> None:
     """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
     sampler, epochs = federation.sampler, trainer.max_epochs or -1
-    was_sized = is_sized()
+    check_lengths = partial(warn_of_schedule_length, federation, trainer, estimate)
     if federation.num_clients > 1:
         watch_rate_jumps(trainer, partial(pooled_steps, federation, 1), patches)
     if federation.num_clients == 1 or epochs < 0:
         return
-    is_known = step_schedulers(trainer) and (was_sized or federation.policy.schedule_by == "client_steps")
-    if not ((has_warned := warn_of_schedule_length(federation, trainer)) or is_known):
+    is_known = step_schedulers(trainer) and (is_sized() or federation.policy.schedule_by == "client_steps")
+    if not ((has_warned := check_lengths()) or is_known):
         watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
     if not has_warned:
-        watch_further_schedulers(federation, trainer, patches)
+        watch_further_schedulers(trainer, check_lengths, patches)
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
     least, most = pooled_steps(federation, epochs)
     if trainer.max_steps >= 0 or least <= 1.3 * steps:
@@ -53,17 +59,16 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
         warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
 
 
-def watch_further_schedulers(federation: Federation, trainer: Trainer, patches: Patches) -> None:
-    """Check the lengths again once a hook has stepped a scheduler that is declared per epoch."""
-    known = step_schedulers(trainer)
+def watch_further_schedulers(trainer: Trainer, check_lengths: Callable[[], bool], patches: Patches) -> None:
+    """Check the lengths again once user code advances a scheduler with the steps."""
 
     def check(on_advance_end: Callable[..., None], *args: Any) -> None:
-        if any(is_ahead(scheduler, trainer) for scheduler in others):
+        if any(follows_steps(scheduler, trainer) for scheduler in others):
             others.clear()
-            warn_of_schedule_length(federation, trainer)
+            check_lengths()
         on_advance_end(*args)
 
-    if others := [each.scheduler for each in trainer.lr_scheduler_configs if each.scheduler not in known]:
+    if others := [each for each in all_schedulers(trainer) if not follows_steps(each, trainer)]:
         patches.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", check)
 
 
@@ -98,18 +103,23 @@ def warn_of_common_schedule(federation: Federation, trainer: Trainer) -> None:
     rank_zero_warn(f"{problem}. For results equal to separate fits, schedule by epoch.")
 
 
+def all_schedulers(trainer: Trainer) -> list[Any]:
+    """Those of the Trainer, and those in the module's attributes."""
+    known, held = [config.scheduler for config in trainer.lr_scheduler_configs], vars(trainer.lightning_module).values()
+    return known + [each for each in held if isinstance(each, LRScheduler) and each not in known]
+
+
 def step_schedulers(trainer: Trainer) -> list[Any]:
-    """The schedulers that Lightning advances at every step, or that the module may."""
-    module, configs = trainer.lightning_module, trainer.lr_scheduler_configs
-    known = [config.scheduler for config in configs]
-    by_hand = [each for each in vars(module).values() if isinstance(each, LRScheduler) and each not in known]
-    per_step = [each.scheduler for each in configs if each.interval == "step" or is_ahead(each.scheduler, trainer)]
-    return [*(per_step if module.automatic_optimization else known), *by_hand]
+    """The schedulers that advance at every step, or that only the module can advance."""
+    automatic = trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else []
+    per_epoch = [config.scheduler for config in automatic if not follows_steps(config.scheduler, trainer)]
+    return [each for each in all_schedulers(trainer) if each not in per_epoch]
 
 
-def is_ahead(scheduler: Any, trainer: Trainer) -> bool:
-    """Whether it has advanced more than once per epoch."""
-    return isinstance(count := getattr(scheduler, "last_epoch", None), int) and count > trainer.current_epoch + 1
+def follows_steps(scheduler: Any, trainer: Trainer) -> bool:
+    """Whether it is declared per step, or has advanced more than once per epoch."""
+    is_ahead = isinstance(count := getattr(scheduler, "last_epoch", None), int) and count > trainer.current_epoch + 1
+    return is_ahead or any(x.scheduler is scheduler and x.interval == "step" for x in trainer.lr_scheduler_configs)
 
 
 def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
@@ -120,18 +130,19 @@ def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
     return epochs * min(of_clients, of_all), epochs * max(of_clients, of_all)
 
 
-def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
+def warn_of_schedule_length(federation: Federation, trainer: Trainer, estimate: Callable[[], float]) -> bool:
     """Warn about a per-step schedule whose length counts other steps than those that advance it, and tell if so."""
     schedulers, epochs, has_warned = step_schedulers(trainer), trainer.max_epochs or -1, False
     if not schedulers:
         return False
-    per_step = [config.scheduler for config in trainer.lr_scheduler_configs if config.interval == "step"]
-    steps, (least, most) = trainer.estimated_stepping_batches, pooled_steps(federation, epochs)
+    per_step = [each for each in schedulers if follows_steps(each, trainer)]
+    steps, (least, most) = estimate(), pooled_steps(federation, epochs)
     for scheduler in (each for each in schedulers if not isinstance(each, ReduceLROnPlateau)):
         name, lengths = type(scheduler).__name__, set(numbers_of(scheduler))
         is_cycle = scheduler in per_step and isinstance(scheduler, OneCycleLR)
         if federation.policy.schedule_by == "client_steps":
             if steps in lengths and steps < 0.7 * least:
+                has_warned = True
                 rank_zero_warn(
                     f"{name} is sized for the {steps} Trainer steps of trainer.estimated_stepping_batches, so it ends "
                     "early with schedule_by='client_steps'. Remove that setting."
@@ -178,7 +189,10 @@ def is_open_ended(scheduler: Any, steps: int) -> bool:
 
 
 def decays_between(scheduler: Any, start: int, stop: int) -> bool:
-    """Whether most of a ``LambdaLR``'s decay lies between two steps."""
+    """Whether a milestone, the first decay of a ``StepLR`` or most of a ``LambdaLR``'s lies between two steps."""
+    if isinstance(scheduler, (MultiStepLR, StepLR)) and stop > 1.2 * start:
+        milestones = scheduler.milestones if isinstance(scheduler, MultiStepLR) else [scheduler.step_size]
+        return any(start < step < stop for step in milestones)
     if isinstance(scheduler, LambdaLR) and stop > 1.2 * start:
         with suppress(Exception):  # the function need not be defined beyond the end of the fit
             factor = scheduler.lr_lambdas[0]

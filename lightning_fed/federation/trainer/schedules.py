@@ -27,9 +27,13 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
     is_sized = False
     postponed: Any = None  # a fetcher that was given no steps
 
-    def estimate(self: Trainer) -> int | float:
-        nonlocal is_sized, postponed
+    def estimate_for_user(self: Trainer) -> int | float:
+        nonlocal is_sized
         is_sized = True
+        return estimate(self)
+
+    def estimate(self: Trainer) -> int | float:
+        nonlocal postponed
         if federation.participation.looks and len(federation.turns) and self.fit_loop._combined_loader is None:
             with Patch(federation.position, "turns", federation.turns[:0]):
                 self.fit_loop.setup_data()  # the rule would call training_step before the optimizers exist
@@ -43,18 +47,15 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
         return steps if self.max_steps < 0 else min(steps, self.max_steps)
 
     def start(on_run_start: Callable[[], None]) -> None:
-        nonlocal is_sized
         if postponed is trainer.fit_loop._data_fetcher and postponed is not None:
             iter(postponed)
         if federation.num_clients > 1:
             watch_own_loaders(trainer, fit.patches)
         on_run_start()
-        by_user = is_sized
-        watch_schedules(federation, trainer, lambda: is_sized, fit.patches)
-        is_sized = by_user
+        watch_schedules(federation, trainer, partial(estimate, trainer), lambda: is_sized, fit.patches)
         watch_steps(federation, trainer, fit.patches)
 
-    fit.patches.override(trainer, estimated_stepping_batches=property(estimate))
+    fit.patches.override(trainer, estimated_stepping_batches=property(estimate_for_user))
     fit.patches.wrap(trainer.fit_loop, "on_run_start", start)
     if federation.policy.schedule_by == "client_steps":
         fit.patches.wrap(loop, "update_lr_schedulers", partial(update_per_client, trainer, fit))
