@@ -90,19 +90,6 @@ def warn_of_stored_length(federation: Federation, module: LightningModule, epoch
         )
 
 
-def warn_of_common_schedule(federation: Federation, trainer: Trainer) -> None:
-    """For clients that are meant to train as if alone."""
-    sampler, schedulers = federation.sampler, [config.scheduler for config in trainer.lr_scheduler_configs]
-    steps = {*map(sampler.work.optimizer_steps_per_round, sampler.sizes)}
-    if federation.num_clients > 1 and any(isinstance(each, ReduceLROnPlateau) for each in schedulers):
-        problem = "ReduceLROnPlateau follows the mean over clients, so each client's rate depends on the others' data"
-    elif len(steps) > 1 and step_schedulers(trainer):
-        problem = "A per-step scheduler follows the largest client, so smaller ones skip some of its rates"
-    else:
-        return
-    rank_zero_warn(f"{problem}. For results equal to separate fits, schedule by epoch.")
-
-
 def all_schedulers(trainer: Trainer) -> list[Any]:
     """Those of the Trainer, and those in the module's attributes."""
     known, held = [config.scheduler for config in trainer.lr_scheduler_configs], vars(trainer.lightning_module).values()

@@ -1,9 +1,12 @@
 """The two baselines of personalization: training alone, and fine-tuning FedAvg's global model."""
 
 from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typing_extensions import override
 
-from lightning_fed.federation.checks.schedule_warnings import warn_of_common_schedule
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed.federation.checks.schedule_warnings import step_schedulers
+from lightning_fed.federation.federation import Federation
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 
@@ -36,3 +39,16 @@ class LocalTrainingStrategy(PersonalizedStrategy):
     def server_step(self, rows: Tensor) -> None:
         if self.is_elastic:  # wait for the running sites: one that falls behind would skip the rounds of the others
             self.exchange.average(rows.new_zeros(len(rows), 1), self._weights_in(None))
+
+
+def warn_of_common_schedule(federation: Federation, trainer: Trainer) -> None:
+    """For clients that are meant to train as if alone."""
+    sampler, schedulers = federation.sampler, [config.scheduler for config in trainer.lr_scheduler_configs]
+    steps = {*map(sampler.work.optimizer_steps_per_round, sampler.sizes)}
+    if federation.num_clients > 1 and any(isinstance(each, ReduceLROnPlateau) for each in schedulers):
+        problem = "ReduceLROnPlateau follows the mean over clients, so each client's rate depends on the others' data"
+    elif len(steps) > 1 and step_schedulers(trainer):
+        problem = "A per-step scheduler follows the largest client, so smaller ones skip some of its rates"
+    else:
+        return
+    rank_zero_warn(f"{problem}. For results equal to separate fits, schedule by epoch.")
