@@ -10,10 +10,10 @@ from federations import FastClassifier, clients, loaders, silent_trainer
 from torch import nn, optim
 
 from lightning_fed import GossipStrategy
+from lightning_fed.features.sharding.module import is_elementwise
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.steps import local_step
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
-from lightning_fed.federation.steps.optimizer_trials import is_elementwise
 
 SHAPES = [(9, 7), (9,), (), (30, 11), (5,), (3, 3), (4,)]
 OPTIMIZERS = {

@@ -19,6 +19,7 @@ from lightning_fed._lightning import (
     ModelPruning,
     StochasticWeightAveraging,
     WeightAveraging,
+    isolate_rng,
 )
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.features.sharding.checks import OR_WHOLE, ShardChecks, warn_of_lost_hooks
@@ -28,8 +29,9 @@ from lightning_fed.federation.clients.parameters import trainable_parameters
 from lightning_fed.federation.clients.values import HOST
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.spectral_norms import power_iterations
-from lightning_fed.federation.steps.optimizer_trials import is_elementwise
+from lightning_fed.federation.steps.optimizer_trials import are_close, trial
 from lightning_fed.fsdp import shard_blocks, sharded_parts
+from lightning_fed.module_state.shared_values import parameters_of
 from lightning_fed.module_state.tensor_subclasses import is_sharded, whole_of
 
 NEED_WHOLE_MODULES = (BaseFinetuning, LearningRateFinder, StochasticWeightAveraging, WeightAveraging)
@@ -78,6 +80,17 @@ def check_optimizers(optimizers: Iterable[Optimizer]) -> None:
     for optimizer in optimizers:
         if not is_elementwise(optimizer):
             raise ValueError(f"{type(optimizer).__name__} needs whole parameters: use SGD or AdamW, {OR_WHOLE}.")
+
+
+@isolate_rng(include_cuda=False)
+def is_elementwise(optimizer: Optimizer) -> bool:
+    """Whether stepping a matrix gives the same result as stepping its halves, as sharding does."""
+    templates = [[torch.empty(6, 5, dtype=torch.float32, device="cpu")] for _ in optimizer.param_groups]
+    try:
+        whole, halves = trial(optimizer, templates), trial(optimizer, templates, lambda matrix: matrix.chunk(2))
+    except (KeyError, RuntimeError, TypeError, ValueError):
+        return False
+    return are_close(torch.cat(parameters_of(whole)), torch.cat(parameters_of(halves)))
 
 
 @contextmanager

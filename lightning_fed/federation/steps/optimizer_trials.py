@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import isolate_rng
 from lightning_fed.module_state.shared_values import parameters_of
 
 
@@ -79,14 +78,3 @@ def trial(
 
 def are_close(weights: Tensor, others: Tensor) -> bool:
     return torch.allclose(weights, others, rtol=1e-3, atol=1e-4)
-
-
-@isolate_rng(include_cuda=False)
-def is_elementwise(optimizer: Optimizer) -> bool:
-    """Whether stepping a matrix gives the same result as stepping its halves, as sharding does."""
-    templates = [[torch.empty(6, 5, dtype=torch.float32, device="cpu")] for _ in optimizer.param_groups]
-    try:
-        whole, halves = trial(optimizer, templates), trial(optimizer, templates, lambda matrix: matrix.chunk(2))
-    except (KeyError, RuntimeError, TypeError, ValueError):
-        return False
-    return are_close(torch.cat(parameters_of(whole)), torch.cat(parameters_of(halves)))
