@@ -223,6 +223,21 @@ def test_a_lambda_without_a_length_does_not_warn(factor, recwarn):
     assert not [each for each in recwarn if "length of LambdaLR" in str(each.message)]
 
 
+@pytest.mark.parametrize("schedule_by", ["trainer_steps", "client_steps"])
+@pytest.mark.parametrize("interval, hook", [("step", False), ("epoch", True), ("epoch", False)])
+def test_a_schedule_without_a_length_is_told_the_number_of_steps(interval, hook, schedule_by, caplog):
+    class Decays(StepsInEndHook if hook else Slope):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            return [optimizer], [{"scheduler": lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": interval}]
+
+    with caplog.at_level("INFO"):
+        fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), Decays())
+        fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), Slope())  # which reads the estimate
+    expected = schedule_by == "trainer_steps" and (interval == "step" or hook)
+    assert caplog.text.count("advance about 10 times in this fit, while epochs * len(loader) is about 20") == expected
+
+
 def test_the_estimate_is_an_upper_bound_if_cohorts_depend_on_training():
     with pytest.warns(UserWarning, match="upper bound"):
         trainer = fit(fed.FedAvgStrategy(num_clients=3, participation=fed.PowerOfChoice(1, 2)))

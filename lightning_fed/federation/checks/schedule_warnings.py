@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
-from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checks.step_reads import watch_step_reads
 from lightning_fed.federation.federation import Federation
@@ -30,19 +30,31 @@ def watch_schedules(
 ) -> None:
     """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
     sampler, epochs = federation.sampler, trainer.max_epochs or -1
-    check_lengths = partial(warn_of_schedule_length, federation, trainer, estimate)
     if federation.num_clients > 1:
         watch_rate_jumps(trainer, partial(pooled_steps, federation, 1), patches)
     if federation.num_clients == 1 or epochs < 0:
         return
-    is_known = step_schedulers(trainer) and (is_sized() or federation.policy.schedule_by == "client_steps")
-    if not ((has_warned := check_lengths()) or is_known):
-        watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
-    if not has_warned:
-        watch_further_schedulers(trainer, check_lengths, patches)
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
     least, most = pooled_steps(federation, epochs)
-    if trainer.max_steps >= 0 or least <= 1.3 * steps:
+    is_shorter = trainer.max_steps < 0 and least > 1.3 * steps
+    is_per_client = federation.policy.schedule_by == "client_steps"
+
+    def check_lengths() -> bool:
+        has_warned = warn_of_schedule_length(federation, trainer, estimate)
+        is_per_step = any(follows_steps(scheduler, trainer) for scheduler in all_schedulers(trainer))
+        if is_per_step and is_shorter and not (has_warned or is_sized() or is_per_client):
+            rank_zero_info(
+                f"Clients step together, so per-step schedulers advance about {steps} times in this fit, while "
+                f"epochs * len(loader) is about {most}. If a warm-up, period or decay assumes the latter, pass "
+                "schedule_by='client_steps' to the strategy."
+            )
+        return has_warned
+
+    if not (has_warned := check_lengths()):
+        if not (step_schedulers(trainer) and (is_sized() or is_per_client)):
+            watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+        watch_further_schedulers(trainer, check_lengths, patches)
+    if not is_shorter:
         return
 
     def report(reader: str) -> None:
@@ -55,7 +67,7 @@ def watch_schedules(
 
     if not trainer.lightning_module._compiler_ctx:
         watch_step_reads(trainer, report, patches)
-    if federation.policy.schedule_by != "client_steps" and not has_warned:
+    if not (is_per_client or has_warned):
         warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
 
 
