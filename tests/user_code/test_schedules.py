@@ -235,7 +235,19 @@ def test_a_schedule_without_a_length_is_told_the_number_of_steps(interval, hook,
         fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), Decays())
         fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), Slope())  # which reads the estimate
     expected = schedule_by == "trainer_steps" and (interval == "step" or hook)
-    assert caplog.text.count("advance about 10 times in this fit, while epochs * len(loader) is about 20") == expected
+    assert caplog.text.count("count about 10 steps in this fit, while epochs * len(loader) is about 20") == expected
+
+
+@pytest.mark.parametrize("frequency, advances", [(5, 2), (6, 0)])
+def test_a_frequency_that_no_epoch_reaches(frequency, advances, recwarn):
+    class Seldom(Slope):
+        def configure_optimizers(self):
+            optimizers, (config,) = super().configure_optimizers()
+            return optimizers, [config | {"frequency": frequency}]
+
+    trainer = fit(fed.FedAvgStrategy(num_clients=3), Seldom())
+    assert trainer.lr_scheduler_configs[0].scheduler.last_epoch == advances
+    assert any("never advances: its frequency=6" in str(each.message) for each in recwarn) == (not advances)
 
 
 def test_the_estimate_is_an_upper_bound_if_cohorts_depend_on_training():

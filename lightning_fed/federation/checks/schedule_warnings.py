@@ -29,6 +29,7 @@ def watch_schedules(
     sampler, epochs = federation.sampler, trainer.max_epochs or -1
     if federation.num_clients > 1:
         watch_rate_jumps(trainer, partial(pooled_steps, federation, 1), patches)
+        warn_of_frequency(trainer, sampler.max_steps_per_epoch)
     if federation.num_clients == 1 or epochs < 0:
         return
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
@@ -45,7 +46,7 @@ def watch_schedules(
         has_warned = warn_of_schedule_length(schedulers, per_step, estimate(), (least, most), is_per_client)
         if per_step and is_shorter and not (has_warned or is_sized() or is_per_client):
             rank_zero_info(
-                f"Clients step together, so per-step schedulers advance about {steps} times in this fit, while "
+                f"Clients step together, so per-step schedulers count about {steps} steps in this fit, while "
                 f"epochs * len(loader) is about {most}. If a warm-up, period or decay assumes the latter, pass "
                 "schedule_by='client_steps' to the strategy."
             )
@@ -83,6 +84,17 @@ def watch_further_schedulers(trainer: Trainer, check_lengths: Callable[[], bool]
 
     if others := [each for each in all_schedulers(trainer) if not follows_steps(each, trainer)]:
         patches.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", check)
+
+
+def warn_of_frequency(trainer: Trainer, steps: int) -> None:
+    """Lightning counts a per-step scheduler's ``frequency`` anew in each epoch, which has at most these steps."""
+    for config in trainer.lr_scheduler_configs:
+        if config.interval == "step" and config.frequency > steps:
+            rank_zero_warn(
+                f"{type(config.scheduler).__name__} never advances: its frequency={config.frequency} counts within an "
+                f"epoch, which has at most {steps} Trainer steps because clients step together. Lower the frequency, "
+                "or use interval='epoch'."
+            )
 
 
 def warn_of_stored_length(federation: Federation, module: LightningModule, epochs: int, steps: int) -> None:
