@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.module_state.objects import is_ours, is_plain_object, parts_in
 
 ENTRIES = 16  # of a collection that are examined
 OF_TORCH = {*vars(nn.Module())}
@@ -30,7 +31,8 @@ def watch_weight_views(trainer: Trainer, patches: Patches) -> None:
 
 def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | None = None) -> bool:
     """Examine some named values, by default the attributes of the module's own layers; True if it has warned."""
-    found = [(name, each) for name, value in values or attributes(module) for each in detached_tensors(value)]
+    parts = parts_in(named := dict(values or attributes(module)), lambda part: part is named or is_searched(part), 4)
+    found = [(".".join(map(str, keys)), each) for keys, part in parts if keys for each in detached_tensors(part)]
     weights = {storage_of(weight) for weight in (module.parameters() if found else ()) if weight.requires_grad} - {0}
     if names := [name for name, tensor in found if storage_of(tensor) in weights]:
         rank_zero_warn(
@@ -38,6 +40,13 @@ def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | 
             "training, because each client has its own storage. Keep the parameter itself, or a clone."
         )
     return bool(names)
+
+
+def is_searched(part: Any) -> bool:
+    """Whether it is a short collection, or a helper such as one that keeps a moving average."""
+    if isinstance(part, dict | list | tuple):
+        return 0 < len(part) <= ENTRIES
+    return bool(type(part).__dictoffset__) and is_plain_object(part) and not is_ours(type(part))
 
 
 def separate_views(module: nn.Module, replaced: Sequence[Tensor]) -> None:

@@ -246,6 +246,18 @@ def test_an_attribute_that_is_a_view_of_a_weight(hook):
     assert count_warnings("keeps a view", Viewing(hook, lambda weight: weight.detach().clone())) == 0
 
 
+class Cache:
+    def __init__(self, tensors):
+        self.tensors = tensors
+
+
+@pytest.mark.parametrize("hook", ["__init__", "on_train_start", "start of epoch 1", "training_step"])
+def test_a_helper_that_keeps_views_of_weights(hook):
+    assert count_warnings("keeps a view", Viewing(hook, lambda weight: Cache(40 * [weight.detach()]))) == 1
+    for keep in (lambda weight: Cache([weight]), lambda weight: Cache([weight.detach().clone()])):
+        assert count_warnings("keeps a view", Viewing(hook, keep)) == 0
+
+
 class ReturnsInputs(Net):
     def training_step(self, batch, batch_idx):
         return {"loss": super().training_step(batch, batch_idx), "inputs": batch[0]}
