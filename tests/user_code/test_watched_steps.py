@@ -258,6 +258,15 @@ def test_a_helper_that_keeps_views_of_weights(hook):
         assert count_warnings("keeps a view", Viewing(hook, keep)) == 0
 
 
+@pytest.mark.parametrize("keep, expected", [(torch.detach, 1), (lambda weight: weight.detach().clone(), 0)])
+def test_a_callback_that_keeps_views_of_weights_from_its_setup(keep, expected):
+    class Averages(Callback):
+        def setup(self, trainer, pl_module, stage):
+            self.cache = Cache([*map(keep, pl_module.parameters())])
+
+    assert count_warnings("'Averages.cache.tensors' keeps a view", Net(), [Averages()]) == expected
+
+
 class ReturnsInputs(Net):
     def training_step(self, batch, batch_idx):
         return {"loss": super().training_step(batch, batch_idx), "inputs": batch[0]}

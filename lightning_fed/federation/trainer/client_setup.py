@@ -33,7 +33,7 @@ from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
-from lightning_fed.module_state.weight_views import warn_of_weight_views
+from lightning_fed.module_state.weight_views import attributes, warn_of_weight_views
 
 if TYPE_CHECKING:
     from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -263,7 +263,9 @@ class ClientSetup:
         """Everything as it is before the first round."""
         federation = self.federation
         algorithm, exchange, policy = federation.algorithm, federation.exchange, federation.policy
-        warn_of_weight_views(module)
+        callbacks = module.trainer.callbacks  # type: ignore[attr-defined]
+        of_callbacks = [(type(each).__name__, each) for each in callbacks]  # whose `setup` has run
+        warn_of_weight_views(module, [*attributes(module), *of_callbacks])
         bank = ClientBank(
             module,
             exchange.clients,
