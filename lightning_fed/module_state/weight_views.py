@@ -44,7 +44,7 @@ def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | 
 
 def is_searched(part: Any) -> bool:
     """Whether it is a short collection, or a helper such as one that keeps a moving average."""
-    if isinstance(part, dict | list | tuple):
+    if type(part) in (dict, list, tuple):  # a subclass may have no length
         return 0 < len(part) <= ENTRIES
     return bool(type(part).__dictoffset__) and is_plain_object(part) and not is_ours(type(part))
 
