@@ -1075,6 +1075,13 @@ def test_a_step_stops_an_idle_site_too(worker, check):
 
 
 @pytest.mark.integration
+def test_ranks_stop_together_if_one_has_only_clients_at_their_last_minibatch(worker):
+    p = {"strategy": "fedavg", "unequal": 91, "drop_last": True, "decays_at_last_batch": True, "stops_itself": True}
+    verdict = worker.check(p, ["ranks"])["ranks"]
+    assert verdict.outcome == "right", verdict
+
+
+@pytest.mark.integration
 def test_sharding_refuses_pruning_before_the_first_step(worker):
     verdict = worker.check({"strategy": "fedavg", "pruning": "masks"}, ["sharded"])["sharded"]
     assert verdict.kind == "sharding refuses it", verdict

@@ -86,6 +86,9 @@ class IdleRanks:
         is_due = done == self._end or (done >= min(stops) and is_manual)
         if min(stops) <= joint.index < max(stops):
             self._postpone_stop(done)
+        elif done == min(stops) < max(stops):  # a client's request at its own last minibatch waits, unlike the others'
+            trainer = self._local.module.trainer
+            trainer.should_stop = any(self._federation.ranks.gather_plain(bool(trainer.should_stop)))
         if min(stops) < max(stops) and is_due:
             self._repeat = partial(self._copy, done, [], False) if self._copy(done, counters, has_later_rates) else None
         is_compared = is_manual and self._local.gradient_step is None  # else all must step alike
