@@ -81,7 +81,10 @@ class Patches(ExitStack):
     def override(self, owner: object, **members: Any) -> None:
         """Give an object a subclass of the same name with these members: an instance cannot override a property."""
         base = type(owner)
-        self.set(owner, "__class__", type(base.__name__, (base,), {**members, "__module__": base.__module__}))
+        kind = type(base.__name__, (base,), {**members, "__module__": base.__module__})
+        for name in members:  # a cache may keep the class, which must then keep nothing of the fit alive
+            self.callback(delattr, kind, name)
+        self.set(owner, "__class__", kind)
 
     def hide_from_copies(self, owner: object) -> None:
         """Let copies and pickles of an object have the originals of all its patched attributes."""

@@ -4,6 +4,7 @@ import copy
 import pickle
 import signal
 import warnings
+import weakref
 
 import lightning.pytorch as pl
 import pytest
@@ -194,3 +195,12 @@ def test_a_warning_filter_that_other_code_adds_remains():
         with warnings.catch_warnings(record=True) as caught:
             warnings.warn("ours", stacklevel=1)
     assert not caught and warnings.filters[0][0] == "error" and warnings.filters[1:] == before
+
+
+def test_the_subclass_of_an_ended_override_keeps_nothing_alive():
+    owner, held = type("Owner", (), {})(), torch.zeros(1)
+    with Patches() as patches:
+        patches.override(owner, value=held)
+        cached, reference = type(owner), weakref.ref(held)
+    del held
+    assert reference() is None and cached is not type(owner)
