@@ -22,7 +22,7 @@ from site_runs import (
     weights_of,
 )
 
-from lightning_fed import IDA, FedAvgStrategy, FedCE, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
+from lightning_fed import IDA, FedAvgStrategy, FedCE, FedDisco, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.data import ClientLoaders
 from lightning_fed.features.hub_transport.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
@@ -218,6 +218,20 @@ def train_wards(site, clients, **options):
     trainer = trainer_of(masked(num_clients=clients, **options), 12)
     error = error_of(trainer.fit, Net(), ClientLoaders(lambda client: training_loader(0)))
     return error, trainer.global_step
+
+
+def weigh_by_labels(site):
+    results = []
+    for rule in (FedDisco(a=50, b=16), FedDisco(a=0)):
+        trainer = trainer_of(masked(weighting=rule))
+        results.append((error_of(trainer.fit, Net(), training_loader(site)), trainer.global_step))
+    return results
+
+
+@pytest.mark.integration
+def test_weights_that_leave_too_few_sites_are_refused_before_the_first_step(tmp_path):
+    for (refused, steps), (accepted, _) in run_sites((1, 1, 1), tmp_path, weigh_by_labels):
+        assert "a weight of 0 in round 0" in refused and steps == 0 and not accepted
 
 
 def sum_at_two_sites(site):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
+from typing import Any
 
 import numpy as np
 
@@ -30,16 +31,25 @@ class CohortCheck(Extension):
 
     def start_round(self) -> None:
         federation, trainer = self.federation, self.trainer
-        if self._has_checked or federation.participation.looks or federation.num_clients == federation.layout.num_hosts:
+        if self._has_checked or federation.participation.looks:
             return
         self._has_checked, first = True, federation.round
+        rule: Any = getattr(federation.algorithm, "client_weights", None)
+        are_known = vars(type(rule)).get("_depends_on_data_only", False)
+        if federation.num_clients == federation.layout.num_hosts and not are_known:
+            return
         end = certain_rounds(trainer, federation.sampler)
         for round in range(first, min(max(end, first + 1), first + MAX_CHECKED_ROUNDS)):
-            cohort = federation.participation.cohort(round, federation.num_trained, federation.seed)
-            if (count := count_sites(federation.layout, np.asarray(cohort))) in (1, 2):
+            cohort = np.sort(federation.participation.cohort(round, federation.num_trained, federation.seed))
+            if (count := count_sites(federation.layout, cohort)) in (1, 2):
                 raise ValueError(
                     f"secure_aggregation=True needs three sites in every sum, but the clients of round {round} are at "
                     f"{count}. Raise cohort_size above the number of clients of the two largest sites."
+                )
+            if count and are_known and count_sites(federation.layout, cohort[rule.of(cohort, federation) > 0]) < 3:
+                raise ValueError(
+                    f"secure_aggregation=True needs three sites in every sum, but weighting={rule!r} gives all except "
+                    f"one or two a weight of 0 in round {round}. Change its settings, or use weighting='samples'."
                 )
 
 

@@ -27,6 +27,8 @@ class FedDisco(ClientWeights):
         ValueError: if a setting is out of range; before training, if the data have no labels.
     """
 
+    _depends_on_data_only = True  # so a fit can check the weights of all rounds before its first step
+
     def __init__(self, a: float = 0.5, b: float = 0.1, target: Literal["uniform", "data"] = "uniform") -> None:
         check_numbers("[0, inf)", a=a, b=b)
         check_choice("target", target, "uniform", "data")
