@@ -192,3 +192,26 @@ def test_a_site_that_starts_a_moment_later_than_an_idle_one_trains_the_first_rou
         with ElasticRanks(2, start_slowly, slow_site, tmp_path / slow_site) as ranks:
             results.append(ranks.results())
     assert results[0] == results[1]
+
+
+def reload_slowly(folder):
+    """The clients' sizes in each round, if site 1 gets more data in every epoch and takes its time."""
+    site, sizes = int(os.environ["RANK"]), []
+
+    class Growing(BoringModel):
+        def train_dataloader(self):
+            time.sleep(0.5 * site * self.current_epoch)
+            return torch.utils.data.DataLoader(torch.ones(2 + site * self.current_epoch, 32))
+
+        def on_train_epoch_end(self):
+            sizes.append([len(shard) for shard in self.trainer.strategy.shards])
+
+    strategy = FedAvgStrategy(num_clients=2, data="own", on_peer_loss="drop")
+    settings = {"limit_val_batches": 0, "reload_dataloaders_every_n_epochs": 1, "default_root_dir": folder}
+    silent_trainer(strategy, devices=2, max_epochs=3, **settings).fit(Growing())
+    return sizes
+
+
+def test_sites_wait_for_the_sizes_of_each_others_reloaded_data(tmp_path):
+    with ElasticRanks(2, reload_slowly, tmp_path) as ranks:
+        assert [*ranks.results().values()] == [[[2, 2], [2, 3], [2, 4]]] * 2

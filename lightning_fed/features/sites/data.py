@@ -21,6 +21,7 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.sources.feed import Feed
 from lightning_fed.federation.plan.sources.loaders import is_partitioned, members_of
 from lightning_fed.federation.plan.sources.sizes import ABSENT, Size
+from lightning_fed.federation.plan.task_sampler import TaskSampler
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.hub.membership import site_name
@@ -110,7 +111,11 @@ def sizes_of_sites(federation: Federation, mine: list[Size]) -> list[Size]:
         assert peers is not None
         peers.publish("sizes", mine)
         peers.await_others()
-        return peers.published("sizes")
+        # After a reload, the store may still hold a slower site's earlier sizes. MoDeST's sites do not need them.
+        earlier = vars(federation).get("sampler")
+        meets = peers.has_started and earlier is not None and not isinstance(earlier, TaskSampler)
+        present = peers.gather_sites("sizes", mine) if meets else {}
+        return peers.published("sizes") | present
 
     sizes = ranks.site.of_first(from_store) if ranks.is_elastic else ranks.gather_sites("sizes", mine)
     hosts = range(layout.num_hosts)
