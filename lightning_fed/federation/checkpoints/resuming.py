@@ -35,6 +35,7 @@ from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.selection import load
 
@@ -242,6 +243,11 @@ class FederationCheckpoint:
         """The first round of the interrupted epoch; if it is not recorded, all epochs had the same length."""
         start, round = self.header["epoch_start"], self.header["round"]
         return int(round - round % rounds_per_epoch if start is None else start)
+
+    def begins_with_reload(self, federation: Federation, period: int) -> bool:
+        """Whether the next step is the first of an epoch for which the Trainer reloads its data."""
+        begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
+        return period > 0 and begins_epoch and self.next_epoch % period == 0
 
     @refusing_by_name
     def check(self, settings: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:

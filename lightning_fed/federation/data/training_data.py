@@ -156,8 +156,7 @@ class SourceSetup:
         self._resumes_reloaded = resumed is not None and 0 < reloads <= resumed.next_epoch
         if resumed is not None:
             self.positions = resumed.positions
-            begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
-            if reloads and begins_epoch and resumed.next_epoch % reloads == 0:
+            if resumed.begins_with_reload(federation, reloads):
                 for name in ("minibatches per client", "rounds an epoch"):  # a reloaded loader may have another length
                     resumed.header["settings"].pop(name, None)
             else:

@@ -84,6 +84,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         self._turns_before = turns or (lambda: np.full(len(shards), next_position()[0] * work.phases))
         self._turns_in, self._counted = turns_in, counted
         self.advances_idle_clients = False  # they skip the minibatches of the rounds that they miss
+        self.restarts_passes = False  # turns are numbered as if earlier epochs had the length of this one
         self.pads_rounds = False  # to the joint steps of the largest client, whoever takes part
         self.knows_later_rounds = True  # not if ranks may be lost
         self.first_after_mix: int | None = None  # from this phase on, a rank trains if it does in the next round
@@ -122,6 +123,8 @@ class ClientBatchSampler(Sampler[JointBatch]):
         turns = self._turns_before().copy()  # a loader may be rounds ahead of the federation
         if not len(turns):  # prefetched for `estimated_stepping_batches`, before the clients exist
             return
+        if self.restarts_passes:
+            turns += -self._epoch_start() % self.rounds_per_epoch * self.work.phases
         for round in range(first, self._epoch_start() + self.rounds_per_epoch):
             for joint in islice(self._round(round, turns), done if round == first else 0, None):
                 yield replace(joint, parts=[], stacked=None) if self.is_taken and self.is_taken(joint) else joint

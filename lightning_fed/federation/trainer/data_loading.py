@@ -174,6 +174,8 @@ class DataLoading:
         if federation.phases[-1].after_mix and not federation.joint_index:
             federation.set_cohorts()  # they may depend on where epochs and the fit end
         federation.sampler.advances_idle_clients = federation.data.legacy_data_order
+        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        federation.sampler.restarts_passes = bool(reloads) and federation.policy.rounds_per_epoch == "pass"
         federation.sampler.pads_rounds = federation.participation.may_be_empty
         if sources is not None:
             self.dataset, self._labels = sources.dataset, None
@@ -193,9 +195,12 @@ class DataLoading:
         return client_ids_of(loader)
 
     def _resume(self, saved: FederationCheckpoint, settings: dict[str, Any], rounds: int, trainer: Trainer) -> None:
-        require_equal(saved.header["settings"], settings, str(saved.path))
+        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        saved_epoch = max(0, saved.next_epoch - saved.begins_with_reload(self.federation, reloads))
+        if not reloads or trainer.current_epoch // reloads == saved_epoch // reloads:  # else it saved another loader
+            require_equal(saved.header["settings"], settings, str(saved.path))
         self.federation.position.begin_epoch(saved.epoch_start(rounds))
-        if not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
+        if not reloads:
             self.resumed = None  # else at the start of training, before which Lightning may reload
 
     def _shards_of(self, loader: Any) -> list[np.ndarray]:

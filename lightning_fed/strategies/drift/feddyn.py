@@ -9,6 +9,7 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.strategies.server.server import ServerStrategy
 from lightning_fed.strategies.weights.client_weights import BySamples, Uniform, weights_named
 
@@ -46,7 +47,11 @@ class FedDynStrategy(ServerStrategy):
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
-        self.client_weights, self._mean_size = Uniform(), 0.0
+        self.client_weights = Uniform()
+
+    def make_sampler(self, loader: Any, **plan: Any) -> ClientBatchSampler:
+        self._mean_size = sum(map(len, self.shards)) / self.num_clients  # of the data that has just been loaded
+        return super().make_sampler(loader, **plan)
 
     def on_train_start(self) -> None:
         super().on_train_start()
@@ -61,7 +66,6 @@ class FedDynStrategy(ServerStrategy):
         """The alpha of the clients that are taking a step, ``[M, 1]``, or one for all."""
         if self.needs_uniform_weights:
             return self.alpha
-        self._mean_size = self._mean_size or sum(map(len, self.shards)) / self.num_clients
         return like.new_tensor([[self.alpha * self._mean_size / len(self.shards[i])] for i in local.clients])
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_kinds, given
@@ -358,7 +359,10 @@ class MoDeSTStrategy(FederatedStrategy):
 
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
         if not self.is_elastic:
-            return super().make_sampler(loader, **plan)
+            sampler = super().make_sampler(loader, **plan)
+            if self.clock is not None and self._simulation is not None and self.round:
+                warn_of_other_steps(self._simulation, sampler)
+            return sampler
         self._is_live = True
         if self.peers is not None and not self._is_under_way():
             self._live = live_rounds.start_nodes(self, self.rules)
@@ -387,6 +391,16 @@ class MoDeSTStrategy(FederatedStrategy):
         """Send out the models of clients that have done their work."""
         if self._live is not None and joint.parts:
             live_rounds.send_trained(self, self._live, joint)
+
+
+def warn_of_other_steps(simulation: Simulation, sampler: ClientBatchSampler) -> None:
+    """The simulation plans rounds before their data is loaded, so it cannot follow a new loader."""
+    steps = map(sampler.work.optimizer_steps_per_round, sampler.sizes)
+    if any(now != simulation.local_steps(client) for client, now in enumerate(steps)):
+        rank_zero_warn(
+            "The new training data changes the clients' numbers of steps, but MoDeST's clock keeps those of the first "
+            "loader. Simulated times are wrong, and a resumed fit may choose other clients. Set local_steps."
+        )
 
 
 class HashSample(Participation):

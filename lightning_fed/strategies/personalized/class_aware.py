@@ -16,6 +16,7 @@ from torch.nn.functional import one_hot
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.strategies.personalized.head import Head, Patterns
 from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -38,6 +39,7 @@ class ClassAwareStrategy(ServerStrategy):
     client_means: ClassVar[Mapping[str, str]] = {}
     allows_binary = False
     label_counts: Tensor
+    _outdated: frozenset[int] = frozenset()  # clients whose data has been loaded since their labels were counted
 
     def __init__(self, *, head: Patterns = None, label_key: int | str | None = None, **server: Any) -> None:
         super().__init__(**server)
@@ -89,7 +91,9 @@ class ClassAwareStrategy(ServerStrategy):
         # A stream without a length has a shard of one, so its samples are counted here.
         totals = zip(self.label_counts.sum(dim=1).tolist(), (len(self.shards[k]) for k in self.bank.present))
         is_counted = [total and (size == 1 or abs(total - size) <= self.num_classes / 2) for total, size in totals]
-        new = [client for client in self.exchange.share_of(clients).tolist() if not is_counted[self.bank.slot(client)]]
+        own = self.exchange.share_of(clients).tolist()
+        new = [client for client in own if client in self._outdated or not is_counted[self.bank.slot(client)]]
+        self._outdated -= {*new}
         for client, share in zip(new, self.each_client(shares, clients=new) if new else ()):
             size = len(self.shards[client]) if len(self.shards[client]) > 1 else seen[client]
             self.label_counts[self.bank.slot(client)] = (share * size).round()
@@ -114,6 +118,12 @@ class ClassAwareStrategy(ServerStrategy):
         if not {*self.head.names} <= {layer.name for layer in self.bank.shared_layers}:
             raise ValueError(f"{type(self).__name__} averages {self.head.names}. Remove them from own_parameters.")
         super().setup_algorithm(rows, exchange)
+
+    def make_sampler(self, loader: Any, **plan: Any) -> ClientBatchSampler:
+        trainer: Any = self._connected_module.trainer
+        is_saved_data = trainer.ckpt_path and not trainer.reload_dataloaders_every_n_epochs
+        self._outdated = frozenset(() if is_saved_data else range(self.num_clients))
+        return super().make_sampler(loader, **plan)
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
