@@ -112,6 +112,8 @@ def draw(seed, number):
     p.maybe("optimizer", 0.5 * (p.get("optimizer") == "lookahead"), "listed_lookahead")
     p.maybe("optimizer", 0.4 * (p.get("optimizer") == "lookahead"), "wrapped_counting")
     p.flags(shares_hooks=0.03)
+    longer = ["grows", "batch_size"] * (p.get("scheduler") != "one_cycle")  # which overruns in plain Lightning too
+    p.maybe("curriculum", 0.6 * ("reload_dataloaders_every_n_epochs" in p), "shrinks", "labels", *longer)
     return dict(p)
 
 

@@ -321,6 +321,7 @@ class Trial(RankChecks):
                 raise Skipped("the shorter fit has sent the statistics of its final calibration")
         if saved is None or saved.global_step >= whole.global_step:
             raise Skipped("no checkpoint before the end")
+        self.skip_if_warned_of_clock()
         if saved.was_stopping:
             raise Skipped("Lightning does not save a request to stop that waits for min_steps or min_epochs")
         try:
@@ -343,6 +344,10 @@ class Trial(RankChecks):
             raise
         except Wrong as error:
             raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
+
+    def skip_if_warned_of_clock(self):
+        if any("MoDeST's clock keeps" in text for text in self.run.warnings):
+            raise Skipped("the fit has warned that its simulated times ignore reloaded data")
 
     def skip_if_plain_resume_fails(self, crash):
         if crash.args[0] == self.crash_of_plain_resume():

@@ -1,8 +1,10 @@
 """A program's loaders, written as a user would write them."""
 
+import math
 import os
 import random
 from functools import partial
+from itertools import accumulate, chain
 
 import numpy as np
 import torch
@@ -103,6 +105,8 @@ class Data(LightningDataModule):
 
     def loader(self, samples, generator=None):
         p, options = self.p, {"batch_size": self.batch_size, "drop_last": "drop_last" in self.p}
+        if p.get("curriculum") == "batch_size" and self.stage():
+            options["batch_size"] //= 2
         if p.get("rewritten") == "workers":
             options["num_workers"] = 1
         options["collate_fn"] = self.in_form(collate_and_roll if p.get("augment") == "collate" else default_collate)
@@ -114,8 +118,26 @@ class Data(LightningDataModule):
             generator = torch.Generator().manual_seed(3)
         return DataLoader(samples, shuffle="shuffle" in p, generator=generator, **options)
 
-    def train_dataloader(self):
+    def stage(self):
+        """How often an uninterrupted fit has reloaded the data."""
+        epoch = self.trainer.current_epoch if self.trainer else 0
+        return epoch // self.p.get("reload_dataloaders_every_n_epochs", math.inf)
+
+    def samples(self):
+        """With each client's sample numbers. A curriculum changes them in each stage."""
         p, (x, y), shards = self.p, problem.training_samples(self.p), problem.shards(self.p)
+        if p.get("curriculum") == "labels":
+            y = (y + int(self.stage())) % problem.CLASSES
+        if p.get("curriculum") not in ("grows", "shrinks"):
+            return x, y, shards
+        stage = int(min(self.stage(), 2))
+        fifths = 3 + stage if p["curriculum"] == "grows" else 5 - stage
+        kept = [shard[: max(BATCH, len(shard) * fifths // 5)] for shard in shards]
+        numbers, ends = [*chain(*kept)], accumulate(map(len, kept))
+        return x[numbers], y[numbers], [list(range(end - len(shard), end)) for shard, end in zip(kept, ends)]
+
+    def train_dataloader(self):
+        p, (x, y, shards) = self.p, self.samples()
         dataset = {True: Augmented, "generator": Noisy}.get(p.get("augment"), TensorDataset)
         if "only_client" in p:
             return self.loader(dataset(x[shards[p["only_client"]]], y[shards[p["only_client"]]]))

@@ -39,6 +39,7 @@ class RankChecks:
         saved, p = self.run.saved, self.without_side_effects
         if saved is None or saved.global_step >= self.run.global_step or saved.was_stopping:
             raise Skipped("no checkpoint from which the fit goes on")
+        self.skip_if_warned_of_clock()
         try:
             run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
         except Refused as refusal:

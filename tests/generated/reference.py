@@ -33,6 +33,8 @@ def unsupported(p):
     of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES, *PARAMETER_GROUPS, "state_at_start"
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
+    if "curriculum" in p:
+        return "training data that changes"
     if p.get("layer") in ("spectral_norm", "cumulative_norm"):
         return "power iteration, or statistics that depend on each client's count"
     if "attack" in p or "message_dtype" in p or ("robust" in p and p["strategy"] != "fedavg"):
