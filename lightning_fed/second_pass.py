@@ -58,6 +58,7 @@ def isolated(
     ):
         state.add(value)
     trained = [each for each in state.parameters if each.requires_grad]
+    state.spare(trained)
     if attributes and len(trained) < len(state.parameters) and not any(map(is_lazy, state.parameters)):
         for parameter in copied_frozen(module, trained, sum(map(Tensor.numel, trained))):  # a step may update a teacher
             state.add_tensor(parameter)

@@ -20,6 +20,7 @@ from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours
 from lightning_fed.module_state.references import References, is_unchanged
 from lightning_fed.module_state.script_modules import stores_of
 from lightning_fed.module_state.tensor_subclasses import is_variable
+from lightning_fed.module_state.weight_views import storage_of
 
 IMMUTABLE = {bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, type(lambda: None)}
 INTERNAL = {*vars(nn.Module()), "_trainer", "_defaults", "_persistent", "_reductions", "_metric_attributes"}
@@ -209,6 +210,13 @@ class Snapshot:
     def discard(self, ids: Collection[int]) -> None:
         """Do not restore the tensors with these ids."""
         self._tensors = [saved for saved in self._tensors if id(saved[0]) not in ids]
+
+    def spare(self, weights: Iterable[Tensor]) -> None:
+        """Do not restore the values of the views of these tensors, which would undo changes of the weights."""
+        storages = {*map(storage_of, weights if self._tensors else ())} - {0}
+        for index, (tensor, data, _, requires_grad) in enumerate(self._tensors):
+            if storage_of(data) in storages:
+                self._tensors[index] = tensor, data, None, requires_grad
 
     def add_memory_of(self, earlier: Snapshot) -> None:
         """Save what restoring an earlier snapshot overwrites, which may have passed to another owner since."""

@@ -163,6 +163,7 @@ class Replay:
                 snapshot.add_dict(group)
         for config in self._trainer.lr_scheduler_configs:
             snapshot.add_dict(vars(config.scheduler))
+        snapshot.spare(self._dense)
         is_large = sum(map(Tensor.numel, filter(is_writable, snapshot.parameters))) > self._max_frozen
         for parameter in snapshot.parameters:
             is_base = is_large and parameter not in self._copied

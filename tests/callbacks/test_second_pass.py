@@ -119,6 +119,12 @@ class Toggles(Adversaries):
             self.critic.weight.data.mul_(0.9)
 
 
+class KeepsViewOfWeight(Net):
+    def training_step(self, batch, batch_idx):
+        self.inputs_of_layer = [self.net[0].weight.detach()]
+        return super().training_step(batch, batch_idx)
+
+
 ALL = [
     *MODULES, MetricLoss, MislabeledMetricLoss, WeightedByMetrics, EditsBatch, Counts, ShrinksWeights, ReplacesWeights,
     EditsGradients, GradientCallback, ReusesFakes, Toggles,
@@ -178,7 +184,10 @@ def test_vectorized_clients_start_from_the_same_buffers():
     assert_equal(trained(Centered, sam), trained(Centered, gossip))
 
 
-@pytest.mark.parametrize(("make", "reference"), [(MetricLoss, Net), (ReplacesWeights, ShrinksWeights)])
+@pytest.mark.filterwarnings("ignore:.*keeps a view of a weight")
+@pytest.mark.parametrize(
+    ("make", "reference"), [(MetricLoss, Net), (ReplacesWeights, ShrinksWeights), (KeepsViewOfWeight, Net)]
+)
 def test_the_perturbation_takes_effect(make, reference):
     def both(make, rho):
         return trained(make, DFedSAMStrategy(rho=rho, num_clients=2)), trained(make, callbacks=[SharpnessAware(rho)])
