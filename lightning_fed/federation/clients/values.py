@@ -237,7 +237,8 @@ def named_tensors(value: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
     """The tensors in a value and its lists, tuples and dictionaries, each after an expression for it."""
     for keys, part in parts_in(value, lambda part: isinstance(part, (dict, list, tuple))):
         if isinstance(part, Tensor):
-            yield path + "".join(f"[{key!r}]" for key in keys), part
+            labels = (f"<tensor at {id(key):#x}>" if isinstance(key, Tensor) else repr(key) for key in keys)
+            yield path + "".join(f"[{label}]" for label in labels), part
 
 
 def marks_of(minibatch: Any) -> list[tuple[int, ...]]:
