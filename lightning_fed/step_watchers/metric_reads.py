@@ -1,4 +1,7 @@
-"""Warns if training depends on ``compute()`` of a torchmetrics object, which covers other clients' samples."""
+"""Warns if training depends on ``compute()`` of a torchmetrics object, which covers other clients' samples.
+
+A reset within a round also affects other clients.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,7 @@ class MetricReads:
         self._flow, self._start, self._traced = DataFlow(), -2, set[int]()  # of the latest trace
         self._read, self._is_due = "", False  # the name of the metric; whether it was read since that trace began
         self._last_read, self._period = 0, 1  # in Trainer steps
+        self._has_warned_of_reset = False
         self._numbers: dict[int, list[float]] = {}  # of the first traced client, by Trainer step
 
     def install(self, hooks: Any, patches: Patches) -> None:
@@ -73,7 +77,16 @@ class MetricReads:
                 patches.wrap(metric, "compute", partial(self._compute, name, metric, flow))
             if flow is not None:
                 patches.enter_context(flow)
+            counts = [metric._update_count for _, metric in self._metrics]
             output = function(*args, **kwargs)
+        for (name, metric), count in zip(self._metrics, counts):
+            if metric._update_count < count > 1 and not self._has_warned_of_reset:  # 1: reset for each minibatch
+                self._has_warned_of_reset = True
+                rank_zero_warn(
+                    f"A training step or a batch hook resets {name}, which all clients update. The first client has "
+                    "then seen the samples of all, and the others see almost none. Reset it in an epoch hook, or keep "
+                    "the running value in a buffer with persistent=False, which is each client's own."
+                )
         if flow is not None and is_step:
             numbers, now = flow.later_numbers, self._module.trainer.fit_loop.total_batch_idx
             if flow.reaches_loss or (numbers and numbers != self._numbers.setdefault(now, numbers)):

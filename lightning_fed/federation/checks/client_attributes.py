@@ -20,7 +20,7 @@ from torch import nn
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patches, is_patched
-from lightning_fed.federation.checks.client_tensors import COMPARED, watching_tensors
+from lightning_fed.federation.checks.client_tensors import COMPARED, of_one_client, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
@@ -113,6 +113,40 @@ class ClientAttributes:
         for layer, columns in zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1) if sizes else ()):
             if "num_batches_tracked" not in layer.name and (columns != columns[:1]).any():
                 yield layer.name, FIRST
+
+
+def watching_validation(bank: ClientBank, module: LightningModule, step: Callable[[], Any]) -> Any:
+    """Run a validation step, and warn if it reads a tensor of one client that it has not replaced or written.
+
+    It watches attributes, because watching torch's functions would turn off the fast path of attention layers.
+    """
+    held: dict[tuple[int, str], tuple[Any, Any]] = {}
+    read: set[tuple[int, str]] = set()
+
+    def note(layer: nn.Module, name: str) -> None:
+        if (key := (id(layer), name)) in held and held[key][0] is stored(layer, name):
+            read.add(key)
+
+    with Patches() as patches:
+        for path, tensor in of_one_client(bank.own, same_shape=True).items():  # a cache may have another length
+            layer, name = attribute_at(module, path)
+            is_weight = any(hasattr(layer, f"{name}_{suffix}") for suffix in ("orig", "g"))  # which a hook computes
+            if is_users(type(layer).__module__) and not is_weight and (id(layer), name) not in held:
+                held[id(layer), name] = stored(layer, name), (tensor, tensor.detach().clone())
+                watch_attribute(type(layer), name, note, patches)
+        result = step()
+    if names := sorted({key[1] for key in read if equal(*held[key][1])}):
+        warnings.warn(
+            f"Validation reads {names[0]!r}, which training steps have stored. Each client has its own, and validation "
+            "sees only the first client's of its rank. If a score depends on it, compute it in validation_step, or "
+            "use a persistent buffer, which is averaged.",
+            stacklevel=1,
+        )
+    return result
+
+
+def stored(layer: nn.Module, name: str) -> Any:
+    return vars(layer).get(name, layer._buffers.get(name))
 
 
 def attribute_at(layer: nn.Module, path: str) -> tuple[nn.Module, str]:

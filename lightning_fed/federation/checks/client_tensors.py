@@ -40,7 +40,7 @@ def watching_tensors(own: OwnValues, known: set[str], hook_name: str, hook: Call
     return result
 
 
-def of_one_client(own: OwnValues) -> dict[str, Tensor]:
+def of_one_client(own: OwnValues, *, same_shape: bool = False) -> dict[str, Tensor]:
     """The tensors that the module shows as one client has them, unless all clients of the rank have the same."""
     found, gathered = {}, own._results.entries()
     for name, place in own.places.items():
@@ -52,6 +52,8 @@ def of_one_client(own: OwnValues) -> dict[str, Tensor]:
         ]  # None: the start
         of_clients = [dict(named_tensors(own.value_of(client, name))) for client in owners]
         for path, tensor in named_tensors(place.get()):
+            if same_shape and any(theirs.get(path, tensor).shape != tensor.shape for theirs in of_clients):
+                continue
             if not is_number(tensor) and {equal(tensor, theirs.get(path)) for theirs in of_clients} == {True, False}:
                 found[name.removesuffix(CONTENTS) + path] = tensor
     return found

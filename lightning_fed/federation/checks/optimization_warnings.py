@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -84,6 +84,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.federation.checks.client_attributes import ClientAttributes
 
             ClientAttributes(federation.bank, module).install(patches)
+        if federation.policy.evaluate == "consensus" and not (is_compiled or federation.algorithm.hides_clients):
+            watch_first_validation(federation, trainer, patches.enter_context(Patches()))
         if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
             from lightning_fed.step_watchers.missing_updates import watch_missing_updates
 
@@ -125,6 +127,20 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
                 from lightning_fed.step_watchers.kept_gradients import watch_kept_gradients
 
                 watch_kept_gradients(module, patches)
+
+
+def watch_first_validation(federation: Federation, trainer: Trainer, patches: Patches) -> None:
+    """Check one validation step, once clients have values of their own."""
+
+    def step(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if trainer.sanity_checking or not federation.bank.own.places:
+            return run(*args, **kwargs)
+        from lightning_fed.federation.checks.client_attributes import watching_validation
+
+        patches.close()
+        return watching_validation(federation.bank, trainer.lightning_module, partial(run, *args, **kwargs))
+
+    patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "_evaluation_step", step)
 
 
 def training_sets(trainer: Trainer) -> Iterator[Any]:
