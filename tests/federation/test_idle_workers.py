@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -77,3 +77,48 @@ def test_workers_follow_the_cohort(dataset):
     silent_trainer(strategy, max_epochs=1).fit(Counting(), train, val)
     assert np.count_nonzero(strategy.federation.turns) > 1
     assert (max(counts[True]), max(counts[False])) == (1, 2)
+
+
+class Counts(Dataset):
+    """Each worker counts the samples that it has loaded."""
+
+    count = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        self.count += 1
+        return torch.tensor([float(self.count)])
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: DataLoader(Counts(), **options),
+        lambda **options: DataLoader(Counts(), batch_size=None, **options),
+        lambda **options: DataLoader(Counts(), sampler=WeightedRandomSampler([1, 2, 3, 4], 4), **options),
+        lambda **options: ClientLoaders([DataLoader(Counts(), **options) for _ in range(2)]),
+    ],
+    ids=["plain", "without batches", "custom sampler", "client loaders"],
+)
+def test_persistent_workers_keep_their_state_or_get_a_warning(make, is_persistent, recwarn):
+    counts = []
+
+    class Records(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.value = torch.nn.Parameter(torch.zeros(()))
+
+        def training_step(self, batch, batch_idx):
+            counts.append(batch.max().item())
+            return self.value * batch.mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2)
+    trainer.fit(Records(), make(num_workers=1, persistent_workers=is_persistent))
+    has_warned = any("persistent_workers=True has no effect" in str(each.message) for each in recwarn)
+    assert has_warned == (is_persistent and max(counts) <= 4)

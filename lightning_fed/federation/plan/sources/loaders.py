@@ -149,6 +149,13 @@ def end_persistent_workers(loader: Any) -> None:
             member._iterator = None
 
 
+def warn_of_new_workers() -> None:
+    rank_zero_warn(
+        "persistent_workers=True has no effect on this loader, whose workers restart for each pass so that they can be "
+        "seeded. What the dataset keeps in a worker is lost then; keep it in shared memory, or remove the setting."
+    )
+
+
 def is_partitioned(loader: Any) -> bool:
     """Whether the dataset says which samples belong to which client."""
     return is_map_style(loader) and getattr(loader.dataset, "client_indices", None) is not None

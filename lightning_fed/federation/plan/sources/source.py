@@ -27,6 +27,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     length_of,
     members_of,
     set_epoch,
+    warn_of_new_workers,
 )
 from lightning_fed.federation.plan.sources.pausable_pass import PausablePass, can_pause
 from lightning_fed.federation.plan.sources.state import (
@@ -194,6 +195,7 @@ class Source:
         for member in members_of(self.loader):
             if is_map_style(member) and member.persistent_workers and type(member).__iter__ is DataLoader.__iter__:
                 member._iterator = None  # only new workers are seeded
+                warn_of_new_workers()
         epoch = getattr(self._dataset, "epoch", None)
         self._epoch = epoch if isinstance(epoch, int) and hasattr(self._dataset, "set_epoch") else None
         self._reads[self.number], self._length = start, length_of(self.loader)

@@ -16,7 +16,13 @@ from torch.utils.data import BatchSampler, DataLoader
 from lightning_fed._lightning import isolate_rng, rank_zero_info, sized_len
 from lightning_fed.federation.plan.loader import client_shards, iterates_like_torch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
-from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, is_partitioned, replaced
+from lightning_fed.federation.plan.sources.loaders import (
+    copy_sampler,
+    is_map_style,
+    is_partitioned,
+    replaced,
+    warn_of_new_workers,
+)
 from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.federation.plan.sources.state import digest
 from lightning_fed.module_state.generators import is_generator
@@ -195,4 +201,6 @@ class SplitLoader:
             parts["batch_sampler"] = BatchSampler(own, loader.batch_sampler.batch_size, loader.batch_sampler.drop_last)
         workers = math.ceil(loader.num_workers / clients) if clients <= MAX_WORKERS else 0
         timeout = loader.timeout if workers else 0
+        if loader.persistent_workers:
+            warn_of_new_workers()
         return replaced(loader, **parts, num_workers=workers, timeout=timeout, persistent_workers=False, generator=None)
