@@ -33,10 +33,22 @@ class Net(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-def trained(devices=1):
-    strategy = HeteroFLStrategy(num_clients=3, cohort_size=2, pool_statistics=True)
+class Differentiates(Net):
+    """Takes the gradient of its inputs first, as adversarial training does."""
+
+    def training_step(self, batch, batch_idx):
+        mode = self.training
+        with torch.enable_grad():
+            x = batch[0].clone().requires_grad_()
+            torch.autograd.grad(self.net.eval()(x).sum(), x)
+        self.net.train(mode)
+        return super().training_step(batch, batch_idx)
+
+
+def trained(devices=1, kind=Net, pool_statistics=True):
+    strategy = HeteroFLStrategy(num_clients=3, cohort_size=2, pool_statistics=pool_statistics)
     loaders = ClientLoaders([*map(TensorDataset, X.split(SIZES), Y.split(SIZES))], batch_size=32)
-    silent_trainer(strategy, devices, max_epochs=2).fit(module := Net(), loaders)
+    silent_trainer(strategy, devices, max_epochs=2).fit(module := kind(), loaders)
     return module.net.eval()
 
 
@@ -52,6 +64,13 @@ def test_statistics_are_those_of_the_union():
         # In training mode the first layer divides by the biased variance of its 800 values.
         expected = central[index].running_var, central[index].running_mean
         torch.testing.assert_close(found, expected, rtol=2 / 800, atol=1 / 800)
+
+
+@pytest.mark.parametrize("pool_statistics", [False, True])
+def test_a_step_that_enables_gradients_has_the_same_statistics(pool_statistics):
+    found, expected = (trained(1, kind, pool_statistics) for kind in (Differentiates, Net))
+    torch.testing.assert_close(found.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    assert not any(buffer.requires_grad for buffer in found.buffers())
 
 
 def outputs(devices):

@@ -45,7 +45,7 @@ def read_inputs(
     def forward(name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         others = unread - {name}
         unread.clear()  # `read` may end the pass
-        read(name, (*args, *kwargs.values())[0].transpose(0, 1).flatten(1).double())
+        read(name, (*args, *kwargs.values())[0].detach().transpose(0, 1).flatten(1).double())
         unread.update(others)
         return original(*args, **kwargs)
 
