@@ -66,11 +66,14 @@ class SiteEvaluation(Evaluation):
 
     def publish(self) -> None:
         federation = self.federation
-        is_personalized = federation.has_bank and federation.bank.num_shared < federation.bank.rows.width
+        is_personalized = federation.has_bank and (
+            federation.bank.num_shared < federation.bank.rows.width
+            or (federation.policy.float_buffers == "local" and federation.bank.buffers.width > 0)
+        )
         if is_personalized and federation.policy.evaluate in ("consensus", "both") and any(federation.ranks.site_of):
             rank_zero_warn(
-                "Each site evaluates the global model with its own personal parameters, while a simulation uses the "
-                "mean of all clients'. For comparable scores, set evaluate='personal'."
+                "Each site evaluates the global model with its own personal parameters and local buffers, while a "
+                "simulation uses the mean of all clients'. For comparable scores, set evaluate='personal'."
             )
         self._record_metrics()
         super().publish()
