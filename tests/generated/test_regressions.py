@@ -21,6 +21,7 @@ BY_HAND = UNEQUAL | {"two_optimizers": "together"}
 DIVIDES_BY_RATE = "scaffold", "dadao"
 OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
+CHOSEN = {"strategy": "fedavg", "unequal": 44, "participation": True, "resets_buffer": True, "scales_loss": True}
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
@@ -737,6 +738,7 @@ PROGRAMS = {
     "an average that the module saves, with untrained clients": ("moved", SAMPLED | {"saves_average": True}),
     "a reset of an integer buffer while the first client is idle": ("ranks", SAMPLED | {"resets_counter": True}),
     "a reset of an unsaved buffer after resuming": ("resume", {"strategy": "fedavg", "resets_buffer": True}),
+    "a cohort that is chosen after that reset": ("resume", CHOSEN | {"save": "validation"}),
     "torch's step hook under EControl": ("alone", {"strategy": "econtrol", "counts_in_hook": True}),
     "logs of EControl's one step": (
         "resume",
@@ -1169,6 +1171,14 @@ def test_a_save_in_an_unfinished_round_does_not_hide_the_final_writes(writer, in
 def test_a_sharded_step_that_reads_the_optimizers_state_gets_a_warning(worker):
     verdict = worker.check({"strategy": "fedavg", "optimizer": "adamw", "reads_moments": True}, ["sharded"])["sharded"]
     assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("evaluate", "outcome"), [("both", "skipped"), ("personal", "right")])
+def test_sites_warn_that_the_global_model_has_their_own_buffers(evaluate, outcome, worker):
+    p = {"strategy": "network-lasso", "evaluate": evaluate, "batchnorm": True, "client_validation": True}
+    verdict = worker.check(p, ["sites"])["sites"]
+    assert verdict.outcome == outcome and (outcome == "right" or "warned" in verdict.kind), verdict
 
 
 @pytest.mark.parametrize("omitted", [None, "scheduler", "new_clients", "uses_next_rate"])

@@ -30,7 +30,8 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
                 callback.on_train_epoch_start(trainer, trainer.lightning_module)  # which creates its scheduler
 
     def start_epoch(on_run_start: Callable[[Any], None], fetcher: Any) -> None:
-        on_run_start(iter(fetcher) if trainer.fit_loop.is_resuming else fetcher)
+        loop = trainer.fit_loop  # the resumed epoch may have only its end hooks left
+        on_run_start(iter(fetcher) if loop.is_resuming and not loop.epoch_loop._is_training_done else fetcher)
 
     def setup_data(setup: Callable[[], None]) -> None:
         """Reload in the same epochs as an uninterrupted fit; Lightning would count from the resumed one."""
