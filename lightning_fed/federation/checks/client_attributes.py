@@ -16,12 +16,13 @@ from types import FunctionType
 from typing import Any
 
 import numpy as np
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, of_one_client, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.places import is_derived_weight
 from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.shared_values import is_users
@@ -120,22 +121,23 @@ def watching_validation(bank: ClientBank, module: LightningModule, step: Callabl
 
     It watches attributes, because watching torch's functions would turn off the fast path of attention layers.
     """
-    held: dict[tuple[int, str], tuple[Any, Any]] = {}
+    held: dict[tuple[int, str], Any] = {}  # by layer and attribute
+    with_copies: dict[tuple[int, str], tuple[Tensor, Tensor]] = {}  # of the first such tensor in each
     read: set[tuple[int, str]] = set()
 
     def note(layer: nn.Module, name: str) -> None:
-        if (key := (id(layer), name)) in held and held[key][0] is stored(layer, name):
+        if (key := (id(layer), name)) in held and held[key] is stored(layer, name):
             read.add(key)
 
     with Patches() as patches:
         for path, tensor in of_one_client(bank.own, same_shape=True).items():  # a cache may have another length
             layer, name = attribute_at(module, path)
-            is_weight = any(hasattr(layer, f"{name}_{suffix}") for suffix in ("orig", "g"))  # which a hook computes
-            if is_users(type(layer).__module__) and not is_weight and (id(layer), name) not in held:
-                held[id(layer), name] = stored(layer, name), (tensor, tensor.detach().clone())
+            key = id(layer), name
+            if is_users(type(layer).__module__) and not is_derived_weight(layer, name) and key not in held:
+                held[key], with_copies[key] = stored(layer, name), (tensor, tensor.detach().clone())
                 watch_attribute(type(layer), name, note, patches)
         result = step()
-    if names := sorted({key[1] for key in read if equal(*held[key][1])}):
+    if names := sorted({key[1] for key in read if equal(*with_copies[key])}):
         warnings.warn(
             f"Validation reads {names[0]!r}, which training steps have stored. Each client has its own, and validation "
             "sees only the first client's of its rank. If a score depends on it, compute it in validation_step, or "

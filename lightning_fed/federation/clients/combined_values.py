@@ -19,7 +19,7 @@ from lightning_fed.federation.clients.callback_numbers import OUTSIDE, PREFIX
 from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.hook_values import HookValues
 from lightning_fed.federation.clients.placement import moved
-from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
+from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places, is_derived_weight
 from lightning_fed.federation.clients.reset_numbers import ResetNumbers, warn_of_reset_counts
 from lightning_fed.federation.clients.results import Results
 from lightning_fed.federation.clients.shared_writes import SharedWrites
@@ -372,7 +372,7 @@ class CombinedValues:
         names = []
         for name, _, now in self._written():
             is_state = self.places[name].is_registered or type(now) in (int, float, deque) or name in self._allocated
-            is_derived = any(hasattr(self.places[name].owner, f"{self.places[name].key}_{x}") for x in ("orig", "g"))
+            is_derived = is_derived_weight(self.places[name].owner, self.places[name].key)
             names += [name.removesuffix(CONTENTS)] * (is_state and not is_derived and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
         caches = self._sizes | {key for name in self._sizes for key, _ in self._axes.get(name, ())}

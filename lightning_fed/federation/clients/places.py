@@ -89,6 +89,11 @@ class Place:
         return mutable_entries(self.name.removesuffix(CONTENTS), value)
 
 
+def is_derived_weight(owner: object, key: str | None) -> bool:
+    """Whether a hook computes this attribute from parameters, as in pruning and weight or spectral normalization."""
+    return any(hasattr(owner, f"{key}_{suffix}") for suffix in ("orig", "g"))
+
+
 def detached_places(places: Iterable[Place], hidden: Mapping[Any, Any]) -> list[str]:
     """The names of those that can no longer be reached as they were found.
 
