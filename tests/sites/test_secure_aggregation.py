@@ -21,6 +21,7 @@ from site_runs import (
     validation_loader,
     weights_of,
 )
+from torch.utils.data import DataLoader
 
 from lightning_fed import IDA, FedAvgStrategy, FedCE, FedDisco, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
 from lightning_fed.callbacks import FederationMonitor
@@ -232,6 +233,33 @@ def weigh_by_labels(site):
 def test_weights_that_leave_too_few_sites_are_refused_before_the_first_step(tmp_path):
     for (refused, steps), (accepted, _) in run_sites((1, 1, 1), tmp_path, weigh_by_labels):
         assert "a weight of 0 in round 0" in refused and steps == 0 and not accepted
+
+
+class BalancedLater(Net):
+    """Client 0 has a single class in the first epoch, which gives it a weight of 0."""
+
+    def train_dataloader(self):
+        def loader(client):
+            is_skewed = client == 0 and self.trainer.global_rank == 0 and self.current_epoch == 0
+            return DataLoader([(torch.ones(4), 0 if is_skewed else label) for label in range(3)], batch_size=3)
+
+        return ClientLoaders(loader)
+
+
+def weigh_changing_labels(site):
+    errors = []
+    for reloads in (0, 1):
+        strategy = masked(weighting=FedDisco(), num_clients=6, cohort_size=5, seed=0)
+        errors.append(
+            error_of(trainer_of(strategy, 12, reload_dataloaders_every_n_epochs=reloads).fit, BalancedLater())
+        )
+    return errors
+
+
+@pytest.mark.integration
+def test_the_first_labels_do_not_decide_about_rounds_with_other_data(tmp_path):
+    for refused, accepted in run_sites((1, 1, 1), tmp_path, weigh_changing_labels):
+        assert "a weight of 0 in round" in refused and not accepted
 
 
 def sum_at_two_sites(site):

@@ -39,6 +39,7 @@ class CohortCheck(Extension):
         if federation.num_clients == federation.layout.num_hosts and not are_known:
             return
         end = certain_rounds(trainer, federation.sampler)
+        may_reload = vars(trainer)["reload_dataloaders_every_n_epochs"]
         for round in range(first, min(max(end, first + 1), first + MAX_CHECKED_ROUNDS)):
             cohort = np.sort(federation.participation.cohort(round, federation.num_trained, federation.seed))
             if (count := count_sites(federation.layout, cohort)) in (1, 2):
@@ -46,6 +47,7 @@ class CohortCheck(Extension):
                     f"secure_aggregation=True needs three sites in every sum, but the clients of round {round} are at "
                     f"{count}. Raise cohort_size above the number of clients of the two largest sites."
                 )
+            are_known &= round == first or not may_reload  # later rounds may have other labels
             if count and are_known and count_sites(federation.layout, cohort[rule.of(cohort, federation) > 0]) < 3:
                 raise ValueError(
                     f"secure_aggregation=True needs three sites in every sum, but weighting={rule!r} gives all except "
