@@ -799,6 +799,7 @@ PROGRAMS = {
     ),
     "FedIns resumes with a copy of its head": ("resume", {"strategy": "fedins", "snapshot": True}),
     "the head of a step that reads its rate": ("runs", {"strategy": "fedrep", "snapshot": True, "reads_rate": True}),
+    "FedIns's head, if the step reads its rate": ("runs", {"strategy": "fedins", "snapshot": True, "reads_rate": True}),
     "a step replaces the optimizer's state": ("apart", UNEQUAL | {"replaces_state": True, "optimizer": "adam"}),
     "a frozen scalar beside a large base": ("alone", {"strategy": "fedavg", "large_base": True, "multiplier": True}),
     "start hooks see the epoch whose end follows": (
