@@ -4,27 +4,18 @@ from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from pickle import UnpicklingError
-from typing import Any
 
 import torch
 
 from lightning_fed._lightning import get_filesystem
-from lightning_fed.federation.clients.stacked_states import is_plain_tensor
-from lightning_fed.module_state.checksums import crc32
+from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM
 
-WEIGHTS_CHECKSUM = "weights_checksum"  # in the federation header
 CHUNK_BYTES = 2**24
-
-
-def weights_checksum(weights: Mapping[str, Any]) -> int:
-    """CRC-32 of the values of a ``state_dict``, which tells whether they were edited after saving."""
-    tensors = filter(is_plain_tensor, weights.values())
-    return crc32(tensor for tensor in tensors if tensor.numel() and not tensor.is_quantized and not tensor.is_meta)
 
 
 def has_intact_records(path: Path) -> bool:

@@ -17,12 +17,7 @@ from lightning_fed.federation.checkpoints.durable_files import DurableCheckpoint
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
-from lightning_fed.federation.checkpoints.resaved_files import (
-    WEIGHTS_CHECKSUM,
-    has_intact_records,
-    is_resaved,
-    weights_checksum,
-)
+from lightning_fed.federation.checkpoints.resaved_files import has_intact_records, is_resaved
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.single_file import (
@@ -31,6 +26,7 @@ from lightning_fed.federation.checkpoints.single_file import (
     is_missing,
     require_directory,
 )
+from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.clients.values import copied

@@ -56,8 +56,8 @@ from lightning_fed.federation.checkpoints.manifest import (
 )
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.references import with_references
-from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.checkpoints.single_file import STATELESS, stateless_client_files
+from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
 from lightning_fed.federation.federation import Federation

@@ -19,7 +19,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_fed._lightning import EarlyStopping, Trainer, apply_to_collection
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk
-from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.checkpoints.saving import (
     ALGORITHM,
@@ -31,6 +30,7 @@ from lightning_fed.federation.checkpoints.saving import (
     last_step_name,
 )
 from lightning_fed.federation.checkpoints.single_file import is_private
+from lightning_fed.federation.checkpoints.weights_checksum import weights_checksum
 from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.frozen_parameters import copied_frozen
