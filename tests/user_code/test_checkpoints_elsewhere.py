@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from argparse import Namespace
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
@@ -76,6 +77,25 @@ def test_a_plain_trainer_says_what_it_leaves_out(tmp_path: Path) -> None:
         silent_trainer(GossipStrategy(num_clients=3), max_epochs=2).fit(
             Classifier(), data, ckpt_path=tmp_path / "it.ckpt"
         )
+
+
+@pytest.mark.parametrize("extra", [1, Namespace(lr=1)], ids=["plain values", "other objects"])
+def test_a_plain_trainers_file_in_the_place_of_a_federated_one_is_not_damaged(extra, tmp_path):
+    class Saves(Classifier):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["extra"] = extra
+
+    data, path = DataLoader(samples(24), 4), tmp_path / "it.ckpt"
+    for strategy in (GossipStrategy(num_clients=3), "auto"):
+        trainer = silent_trainer(strategy, max_epochs=1)
+        trainer.fit(Saves(), data)
+        trainer.save_checkpoint(path)
+    expected = trainer.validate(trainer.lightning_module, data)
+    evaluation = silent_trainer(GossipStrategy(num_clients=3))
+    assert evaluation.validate(Saves(), data, path, weights_only=False) == expected
+    path.write_bytes(path.read_bytes()[:-100])
+    with pytest.raises(ValueError, match="is damaged"):
+        silent_trainer(GossipStrategy(num_clients=3)).validate(Saves(), data, path, weights_only=False)
 
 
 def test_a_trainer_that_has_trained_nothing_saves_weights_only(tmp_path: Path) -> None:

@@ -28,7 +28,6 @@ from lightning_fed.federation.checkpoints.durable_files import (
     path_of,
     read_mapped,
 )
-from lightning_fed.federation.checkpoints.resaved_files import has_intact_records, is_resaved
 
 KEY = "lightning_fed"  # of the federation header in the ordinary file
 MANIFEST = "manifest.json"
@@ -229,9 +228,14 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
             if manifest and manifest.ordinary == digest:
                 return directory, manifest.damage(directory)
     made_for_it = directories_for(path)
+    if not (made_for_it or any(manifests.values())):
+        return None, []
+    from lightning_fed.federation.checkpoints.resaved_files import has_intact_records, is_resaved, pickled_strings
+
     known = [manifest for place in made_for_it if (manifest := manifests.get(place) or Manifest.read(place))]
-    content = peek(path) if made_for_it or any(manifests.values()) else {}  # a newer file is not damaged
-    if "state_dict" in content and KEY not in content and has_intact_records(path):  # plain Lightning has replaced it
+    content = peek(path)  # a newer file is not damaged
+    keys = content or pickled_strings(path)
+    if "state_dict" in keys and KEY not in keys and has_intact_records(path):  # plain Lightning has replaced it
         return None, []
     if isinstance(header := content.get(KEY), dict):
         for directory, manifest in manifests.items():

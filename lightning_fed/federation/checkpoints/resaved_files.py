@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickletools
 import zipfile
 import zlib
 from collections.abc import Container
@@ -16,6 +17,7 @@ from lightning_fed._lightning import get_filesystem
 from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM
 
 CHUNK_BYTES = 2**24
+ARCHIVE_ERRORS = (zipfile.BadZipFile, EOFError, NotImplementedError, RuntimeError, ValueError, zlib.error)
 
 
 def has_intact_records(path: Path) -> bool:
@@ -27,9 +29,18 @@ def has_intact_records(path: Path) -> bool:
                     with archive.open(record) as content:
                         while record.CRC and content.read(CHUNK_BYTES):  # 0 if torch was told to compute none
                             pass
-        except (zipfile.BadZipFile, EOFError, NotImplementedError, RuntimeError, ValueError, zlib.error):
+        except ARCHIVE_ERRORS:
             return False
     return True
+
+
+def pickled_strings(path: Path) -> set[str]:
+    """The strings in a file of ``torch.save``, including its keys, read without creating its objects."""
+    with suppress(OSError, *ARCHIVE_ERRORS), get_filesystem(path).open(str(path), "rb") as file:
+        archive = zipfile.ZipFile(file)
+        pickles = (archive.read(name) for name in archive.namelist() if name.endswith("/data.pkl"))
+        return {value for each in pickles for _, value, _ in pickletools.genops(each) if isinstance(value, str)}
+    return set()
 
 
 def is_resaved(path: Path, header: Container[str], original_size: int) -> bool:
