@@ -70,6 +70,14 @@ def test_it_shows_the_members_of_a_collection(form, recwarn):
         assert len(shown) == trainer.num_training_batches == 4
 
 
+@pytest.mark.parametrize("text", [repr, str])
+def test_the_trainers_dataset_prints_as_the_users(text):
+    data, seen = table(), []
+    look = LambdaCallback(on_train_epoch_start=lambda trainer, _: seen.append(text(trainer.train_dataloader.dataset)))
+    fit(FedAvgStrategy(num_clients=3), DataLoader(data, 2), callbacks=[look], max_epochs=1)
+    assert seen == [text(data)]
+
+
 @pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
 def test_a_loader_that_a_hook_puts_into_the_trainer_is_ignored_with_a_warning(hook):
     def replace(trainer, module):

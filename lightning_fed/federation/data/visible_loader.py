@@ -84,6 +84,12 @@ class VisibleDataset(JointDataset):
     def __class__(self) -> type:
         return type(self.data_of_user)
 
+    def __repr__(self) -> str:
+        return repr(self.data_of_user)
+
+    def __str__(self) -> str:
+        return str(self.data_of_user)
+
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         return object.__new__, (JointDataset,), vars(self)
 
