@@ -93,6 +93,22 @@ def test_the_mean_of_unit_vectors_is_made_one(strategy: Any) -> None:
     assert torch.equal(module.axes, torch.eye(FEATURES))
 
 
+@pytest.mark.parametrize("dim", [0, 1, 2])
+def test_unit_vectors_may_lie_along_any_dimension(dim):
+    class Queues(Directions):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("queue", nn.functional.normalize(torch.randn(2, 3, 4), dim=dim))
+
+        def training_step(self, batch, batch_idx):
+            self.queue.copy_(nn.functional.normalize(torch.randn(2, 3, 4), dim=dim))
+            return super().training_step(batch, batch_idx)
+
+    data = DataLoader(TensorDataset(torch.randn(32, FEATURES), torch.zeros(32, 1)), BATCH)
+    silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2).fit(module := Queues(), data)
+    assert (module.queue.norm(dim=dim) - 1).abs().max() < 2e-3
+
+
 @pytest.mark.parametrize("float_buffers", ["mix", "local"])
 def test_a_covariance_that_starts_as_the_identity_is_not_normalized(float_buffers):
     seen = []

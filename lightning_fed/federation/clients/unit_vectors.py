@@ -29,8 +29,7 @@ class UnitVectors:
     def __init__(self, layers: Sequence[Layer], initial: Tensor) -> None:
         ends = accumulate(layer.size for layer in layers)
         matrices = [(slice(end - like.size, end), like.shape) for like, end in zip(layers, ends) if len(like.shape) > 1]
-        # Vectors lie along the last dimension, or along the first as in MoCo's queue.
-        places = [Place(where, shape, dim) for where, shape in matrices for dim in (-1, -len(shape))]
+        places = [Place(where, shape, -dim - 1) for where, shape in matrices for dim in range(len(shape))]
         self._places = [place for place in places if place.has_unit_vectors(initial)]
 
     def __bool__(self) -> bool:
