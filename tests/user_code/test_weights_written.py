@@ -492,9 +492,17 @@ class UpdatesItself(WithTeacher):
         UpdatesTeacher().on_train_batch_end(None, self)
 
 
+class CallsHelper(pl.Callback):
+    def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+        module.update(None, module)
+
+
+@pytest.mark.parametrize("callback", [UpdatesTeacher, CallsHelper])
 @pytest.mark.parametrize("name", ["fedavg", "gossip"])
-def test_a_callback_updates_each_clients_teacher_as_the_module_would(name: str) -> None:
-    found = fit(STRATEGIES[name](), seeded(WithTeacher), callbacks=[UpdatesTeacher()])
+def test_a_callback_updates_each_clients_teacher_as_the_module_would(name: str, callback: type) -> None:
+    module = seeded(WithTeacher)
+    module.update = UpdatesTeacher().on_train_batch_end
+    found = fit(STRATEGIES[name](), module, callbacks=[callback()])
     assert torch.equal(vector(found), vector(fit(STRATEGIES[name](), seeded(UpdatesItself))))
 
 

@@ -41,7 +41,7 @@ class Effects(NamedTuple):
 
 
 class HookTrial:
-    """Calls a batch hook at most three times, and undoes the calls; only if it may write, or its callback holds a copy.
+    """Calls a batch hook at most three times, and undoes the calls; only if it may write weights or a copy of them.
 
     Args:
         callback: the user's.
@@ -59,13 +59,12 @@ class HookTrial:
         self._base = floats.difference(self._frozen, weights)  # too large to restore
         self._fillable = floats - self._base
 
-    @cached_property
-    def updates_copy(self) -> bool:
-        """Whether it writes to a frozen copy of the weights in the module."""
+    def updates_copy(self, reads_weights: bool) -> bool:
+        """Whether it writes to a frozen copy of the weights in the module, perhaps through a helper."""
         shapes = {weight.shape for weight in self._weights}
         held = {id(tensor) for value in vars(self._callback).values() for tensor in weights_in(value, opens=False)}
         is_copy = self._name == END and any(each.shape in shapes for each in self._frozen)
-        may_update = self._may_write or not held.isdisjoint(map(id, self._frozen))
+        may_update = reads_weights or not held.isdisjoint(map(id, self._frozen))
         return is_copy and may_update and self._call(self._frozen, SPACING).writes
 
     @property

@@ -113,7 +113,7 @@ class BatchHook:
             if hides_clients or not self._is_users:
                 return False
             may_constrain = not (one_model or keeps_weights(self.callback))
-            return self.trial.updates_copy or (may_constrain and self.trial.constrains)
+            return self.trial.updates_copy(self.reads_weights) or (may_constrain and self.trial.constrains)
         is_distributed = any(isinstance(value, DistributedDataParallel) for value in vars(self.callback).values())
         is_average = self.name == END and keeps_weights(self.callback)
         return not (is_distributed or is_average or (hides_clients and self.reads_weights))
