@@ -118,3 +118,27 @@ def test_sam_does_not_repeat_a_log_method_that_only_passes_values_on(name):
 
     trainer = training.fit(training.strategy(name), "cpu", PassesOn, max_epochs=1, callbacks=SharpnessAware())
     assert received.count("train/loss") == 8 and "log" not in vars(trainer.lightning_module)
+
+
+@pytest.mark.filterwarnings("ignore:A checkpoint is saved within a client's step")
+@pytest.mark.parametrize("name", ["auto", "fedavg", "gossip"])
+def test_a_step_saves_no_perturbed_weights_and_keeps_its_outputs(name):
+    def fit(*callbacks):
+        class Saves(training.Net):
+            def on_train_epoch_start(self):
+                self.losses = []
+
+            def training_step(self, batch, batch_idx):
+                self.losses.append((loss := super().training_step(batch, batch_idx)).item())
+                if self.global_step == 0 and len(self.losses) == 1:
+                    self.trainer.save_checkpoint("first.ckpt", weights_only=True)
+                return loss
+
+        options = {"max_epochs": 2, "callbacks": [*callbacks]}
+        module = training.fit(training.strategy(name), "cpu", Saves, **options).lightning_module
+        return len(module.losses), torch.load("first.ckpt")["state_dict"]
+
+    (count, saved), (expected_count, expected) = fit(SharpnessAware()), fit()
+    assert count == expected_count == 8
+    if name != "gossip":  # whose consensus model includes the earlier clients' steps
+        torch.testing.assert_close(saved, expected, rtol=0, atol=0)
