@@ -494,15 +494,26 @@ class UpdatesItself(WithTeacher):
 
 class CallsHelper(pl.Callback):
     def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
-        module.update(None, module)
+        module.helper.on_train_batch_end(None, module)
 
 
-@pytest.mark.parametrize("callback", [UpdatesTeacher, CallsHelper])
+class CallsMethod(pl.Callback):
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        module.update_teacher()
+        trainer.should_stop |= bool(outputs["loss"] == 0)  # true only in a trial
+
+
+class HasHelper(WithTeacher):
+    helper = UpdatesTeacher()
+
+    def update_teacher(self) -> None:
+        self.helper.on_train_batch_end(None, self)
+
+
+@pytest.mark.parametrize("callback", [UpdatesTeacher, CallsHelper, CallsMethod])
 @pytest.mark.parametrize("name", ["fedavg", "gossip"])
 def test_a_callback_updates_each_clients_teacher_as_the_module_would(name: str, callback: type) -> None:
-    module = seeded(WithTeacher)
-    module.update = UpdatesTeacher().on_train_batch_end
-    found = fit(STRATEGIES[name](), module, callbacks=[callback()])
+    found = fit(STRATEGIES[name](), seeded(HasHelper), callbacks=[callback()])
     assert torch.equal(vector(found), vector(fit(STRATEGIES[name](), seeded(UpdatesItself))))
 
 

@@ -59,12 +59,12 @@ class HookTrial:
         self._base = floats.difference(self._frozen, weights)  # too large to restore
         self._fillable = floats - self._base
 
-    def updates_copy(self, reads_weights: bool) -> bool:
+    def updates_copy(self, may_reach_weights: bool) -> bool:
         """Whether it writes to a frozen copy of the weights in the module, perhaps through a helper."""
         shapes = {weight.shape for weight in self._weights}
         held = {id(tensor) for value in vars(self._callback).values() for tensor in weights_in(value, opens=False)}
         is_copy = self._name == END and any(each.shape in shapes for each in self._frozen)
-        may_update = reads_weights or not held.isdisjoint(map(id, self._frozen))
+        may_update = may_reach_weights or not held.isdisjoint(map(id, self._frozen))
         return is_copy and may_update and self._call(self._frozen, SPACING).writes
 
     @property
@@ -98,6 +98,7 @@ class HookTrial:
             patches.callback(snapshot.restore)
             patches.override(trainer, global_step=0)  # so that a resumed fit decides alike
             patches.set(trainer, "_loggers", [DummyLogger() for _ in trainer.loggers])
+            patches.set(trainer, "should_stop", trainer.should_stop)
             patches.set(callback, "log", module.log)
             for parameter, own in values.items():
                 untracked(local_part(parameter)).fill_(own)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, partial
+from inspect import getmembers, isfunction
 from itertools import combinations
 from typing import TYPE_CHECKING
 
@@ -95,6 +96,12 @@ class BatchHook:
             Argument(lambda name: name in WEIGHTS or has_weights(name)), UNKNOWN
         )
 
+    @property
+    def may_reach_weights(self) -> bool:
+        """Whether it reads them or calls one of the user's methods of the module; only a trial tells what that does."""
+        methods = {name for name, _ in getmembers(type(self._module), isfunction)} - {*dir(LightningModule)}
+        return self.reads_weights or self._reads(Argument(methods.__contains__), UNKNOWN)
+
     @cached_property
     def trial(self) -> HookTrial:
         from lightning_fed.federation.callbacks.weight_writers import HookTrial
@@ -113,7 +120,7 @@ class BatchHook:
             if hides_clients or not self._is_users:
                 return False
             may_constrain = not (one_model or keeps_weights(self.callback))
-            return self.trial.updates_copy(self.reads_weights) or (may_constrain and self.trial.constrains)
+            return self.trial.updates_copy(self.may_reach_weights) or (may_constrain and self.trial.constrains)
         is_distributed = any(isinstance(value, DistributedDataParallel) for value in vars(self.callback).values())
         is_average = self.name == END and keeps_weights(self.callback)
         return not (is_distributed or is_average or (hides_clients and self.reads_weights))
