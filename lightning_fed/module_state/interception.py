@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import io
 import logging
+import os
 import re
 import sys
 from collections.abc import Callable, Iterable
@@ -12,6 +13,7 @@ from functools import partial
 from threading import get_ident
 from typing import Any, NoReturn
 
+import torch
 from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
@@ -36,6 +38,15 @@ def divert_trackers(patches: Patches, instead: Callable[..., Any], loggers: Iter
     places += [(each.FileWriter, "add_event") for each in map(sys.modules.get, TENSORBOARD) if each is not None]
     for owner, name in (place for place in places if hasattr(*place)):  # a stub may lack it
         divert(patches, owner, name, instead)
+
+
+def keep_saved_files(patches: Patches) -> None:
+    """In this thread, ``torch.save`` overwrites no file."""
+
+    def open_new(open_archive: Callable[[Any], Any], file: Any) -> Any:
+        return open_archive(io.BytesIO() if isinstance(file, str | os.PathLike) and os.path.isfile(file) else file)
+
+    divert(patches, torch.serialization, "_open_zipfile_writer", open_new)
 
 
 def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> None:

@@ -7,7 +7,7 @@ after its backward pass. Then perturb the weights, and repeat the step inside :m
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,8 +16,10 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback, LightningModule, is_overridden, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
+from lightning_fed.module_state.interception import keep_saved_files
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
 from lightning_fed.second_pass import frozen, muted_loggers, random_state, restore_random_state
@@ -129,7 +131,7 @@ class Replay:
                 untracked(weight).copy_(torch.where(then == now, moved, then + (moved - now)))
             torch.clear_autocast_cache()
 
-        with ExitStack() as stack:
+        with Patches() as stack:
             stack.callback(present.restore)
             recording.state.restore()
             stack.callback(set_trainable, [(weight, weight.requires_grad) for weight in recording.trainable])
@@ -142,6 +144,7 @@ class Replay:
             for part in self._loggers:
                 stack.enter_context(self.logs.second_pass(part))
             stack.enter_context(muted_loggers(self.module))
+            keep_saved_files(stack)
             for metric, updates in zip(self._scores, recording.updates):
                 stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))
             yield set_weights

@@ -132,11 +132,12 @@ def test_a_step_saves_no_perturbed_weights_and_keeps_its_outputs(name):
                 self.losses.append((loss := super().training_step(batch, batch_idx)).item())
                 if self.global_step == 0 and len(self.losses) == 1:
                     self.trainer.save_checkpoint("first.ckpt", weights_only=True)
+                    torch.save(self.state_dict(), "first.pt")
                 return loss
 
         options = {"max_epochs": 2, "callbacks": [*callbacks]}
         module = training.fit(training.strategy(name), "cpu", Saves, **options).lightning_module
-        return len(module.losses), torch.load("first.ckpt")["state_dict"]
+        return len(module.losses), [torch.load("first.ckpt")["state_dict"], torch.load("first.pt")]
 
     (count, saved), (expected_count, expected) = fit(SharpnessAware()), fit()
     assert count == expected_count == 8
