@@ -31,6 +31,7 @@ MOVED = {
     "federated_cli": "configuration.federated_cli",
     "federation.availability": "federation.plan.availability",
     "federation.checkpoint": "federation.checkpoints.saving federation.checkpoints.resuming",
+    "federation.checkpoints.resaved_files": "federation.checkpoints.weights_checksum",
     "federation.checkpoints.resuming": "federation.checkpoints.restoring",
     "federation.checkpoints.sharded_files": "features.sharding.files",
     "federation.checkpoints.sites": "features.sites.changes",
