@@ -45,6 +45,8 @@ class Reducer:
     def reduce(self, worker, p, name, verdict):
         def fails(smaller):
             nonlocal p, verdict
+            if name not in checks_for(smaller):
+                return False
             found = worker.check(smaller, [name])[name]
             if found[:2] == verdict[:2]:
                 p, verdict = smaller, found

@@ -102,6 +102,15 @@ def test_a_failure_is_reduced_to_the_keys_that_cause_it():
     assert json.loads(text.split("'")[1]) == {"strategy": "fedavg", "tied": True, "mu": 0.1}
 
 
+def test_a_reduced_program_keeps_the_keys_without_which_its_check_does_not_apply():
+    def check(p, names):
+        return {name: Verdict("wrong" if "batchnorm" in p else "right") for name in names}
+
+    program = {"strategy": "fedavg", "batchnorm": True, "sync_batchnorm": True}
+    reduced, _ = Reducer().reduce(SimpleNamespace(check=check), program | {"tied": True}, "replicas", Verdict("wrong"))
+    assert reduced == program
+
+
 def test_a_search_resumes_from_complete_lines_and_counts_each_program_once(tmp_path):
     refused, crashed = Verdict("refused", "FedSWAStrategy needs SGD"), Verdict("crashed")
     verdicts = [{"runs": refused}, {"runs": refused}, {"runs": Verdict("right"), "resume": crashed, "ranks": crashed}]
