@@ -16,6 +16,7 @@ from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data", "A gradient hook"
+OF_SINGLE_MINIBATCHES = "HeteroFL measures BatchNorm statistics on single"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
 OF_SIMULATION += ("An epoch hook gives all clients the same",)
@@ -78,7 +79,7 @@ class RankChecks:
             run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
         if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
             run.logged = without(run.logged, *(n for n in run.logged if n.startswith(("train_bias", "train_gradient"))))
-        with unless_warned(self.run, *of_unequal_steps(self.p)):
+        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, OF_SINGLE_MINIBATCHES):
             self.same_as(self.run, run, 1e-6)
 
     def replicas(self):

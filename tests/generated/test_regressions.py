@@ -32,7 +32,9 @@ COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher"
 COUNTS_BY_HAND = {"two_optimizers": "together", "teacher": True, "updates_teacher": True}
 ONE_STEP_OF_FINE_TUNING = {"strategy": "fedloge", "limit_train_batches": 3, "new_clients": 1}
 TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
+STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
 PROGRAMS = {
+    "HeteroFL measures synchronized statistics on whole minibatches": ("replicas", STATIC_NORM),
     "a sanity check does not round the loaded average": (
         "resume",
         {"strategy": "econtrol", "precision": "bf16-true", "num_sanity_val_steps": -1, "val_check_interval": 0.7}
@@ -1145,6 +1147,7 @@ def test_a_split_sampler_counts_its_passes_after_the_last_index(in_tmp_path):
     [
         ("sharded", {"strategy": "fedavg", "hooks_gradients": True}, "A gradient hook"),
         ("sites", {"strategy": "fedrep", "evaluate": "both"}, "Each site evaluates"),
+        ("replicas", STATIC_NORM | {"data": "loaders"}, "HeteroFL measures"),
         ("masked", {"strategy": "fednova", "unequal": 13, "rate_by_loss": True}, "ranks drift apart"),
     ],
 )

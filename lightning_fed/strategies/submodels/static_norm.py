@@ -17,6 +17,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.randomness import Stream, permutation
+from lightning_fed.federation.rounds.client_pass import each_client
+from lightning_fed.federation.steps.single_samples import unsynchronized_norms
 from lightning_fed.second_pass import MissingForward, training_loss
 from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -65,6 +67,19 @@ def read_inputs(
                 )
 
 
+def normalized_batch_size(strategy: ServerStrategy, norms: dict[str, _BatchNorm]) -> int:
+    """How many samples the layers normalize together in training."""
+    work = strategy.sampler.work
+    if {*norms.values()} <= {*unsynchronized_norms(strategy._connected_module, work.ranks_per_client > 1)}:
+        return work.batch_size
+    if strategy.federation.sources is not None:
+        rank_zero_warn(
+            "HeteroFL measures BatchNorm statistics on single minibatches of this loader, whereas synchronized layers "
+            "train on those of all of a client's ranks. pool_statistics=True does not depend on the batch size."
+        )
+    return work.client_batch_size
+
+
 def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:
     """The server's buffers ``[F]`` with the global model's mean minibatch statistics on the contributors' data."""
 
@@ -90,10 +105,12 @@ def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Bat
     for client in mine if strategy.sampler.work.shuffle else ():  # minibatches of sorted data have too little variance
         order = permutation(sizes[client], Stream.CLIENT_PASS, strategy.seed, strategy.round, client)
         shards[client] = torch.as_tensor(shards[client])[order].numpy()
+    load = partial(strategy._minibatches_of, batch_size=normalized_batch_size(strategy, norms))
+    mean_of = partial(each_client, strategy.federation, strategy._connected_module, of_batch, strategy.x)
     with Patch(strategy.federation.data, "shards", shards):
         for client in mine:
             with suppress(MissingForward):  # training_step has skipped all its minibatches
-                total += sizes[client] * strategy.each_client(of_batch, strategy.x, [client], before.clone())[0]
+                total += sizes[client] * mean_of([client], load, before.clone())[0]
                 count += sizes[client]
     total, count = exchange.sum(torch.cat([total, count])).tensor_split([-1])
     head.check_called(count.item())
