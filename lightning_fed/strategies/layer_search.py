@@ -16,13 +16,7 @@ from torch.utils._pytree import tree_map
 from lightning_fed._lightning import LightningModule, TrainerFn, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.compression.compressor import Layer
-from lightning_fed.federation.module.dry_run import (
-    call_step,
-    create_optimizers,
-    dry_run,
-    first_minibatch,
-    training_losses,
-)
+from lightning_fed.federation.module.dry_run import call_step, dry_run, first_minibatch, training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace, is_trainable, weight_layers
 from lightning_fed.recomputation import non_reentrant
@@ -141,7 +135,7 @@ def losses_with_optimizers(module: LightningModule, num_substitutes: int, batch:
     optimizers = [torch.optim.SGD(module.parameters(), 1e-3) for _ in range(num_substitutes)]
     config = optimizers, [torch.optim.lr_scheduler.StepLR(each, 1) for each in optimizers]
     with Patch(module, "configure_optimizers", lambda: config) if optimizers else nullcontext():
-        create_optimizers(module)
+        module.trainer.strategy.setup_optimizers(module.trainer)
         return training_losses(module, batch)
 
 

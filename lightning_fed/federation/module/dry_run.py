@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_fed._lightning import DummyLogger, LightningModule, Strategy, TrainerFn, is_param_in_hook_signature
+from lightning_fed._lightning import DummyLogger, LightningModule, TrainerFn, is_param_in_hook_signature
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.data.training_data import WholeData, request_whole
@@ -70,16 +70,11 @@ def training_losses(module: LightningModule, batch: Any) -> Any:
         loss.backward(*args[:1], **kwargs | {"retain_graph": True})
 
     with Patches() as patches:
-        create_optimizers(module)
+        module.trainer.strategy.setup_optimizers(module.trainer)
         use_idle_optimizers(module, patches)
         patches.set(module, "manual_backward", backward)
         call_step(module.training_step, batch)
     return losses[0] if len(losses) == 1 else losses
-
-
-def create_optimizers(module: LightningModule) -> None:
-    """Inside :func:`dry_run`; without what a strategy adds to that, since it is not set up yet."""
-    Strategy.setup_optimizers(module.trainer.strategy, module.trainer)
 
 
 def call_step(step: Callable[..., Any], batch: Any) -> Any:

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -72,7 +72,7 @@ class FedInsStrategy(KeepingPool):
         return with_term(output, self.key_weight * (1 - torch.cat(cosines).mean())) if cosines else output
 
     @override
-    def setup_optimizers(self, trainer: Trainer) -> None:
-        super().setup_optimizers(trainer)
+    def on_train_start(self) -> None:
         if not any(p is self._pool.keys for one in self.optimizers for g in one.param_groups for p in g["params"]):
             raise ValueError("The optimizer does not train FedIns's pool. Give it the head's or module's parameters().")
+        super().on_train_start()
