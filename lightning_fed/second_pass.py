@@ -118,15 +118,15 @@ def unlogged(module: LightningModule) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def muted_loggers(module: nn.Module) -> Iterator[None]:
-    """Direct calls to the Trainer's loggers, W&B and TensorBoard log nothing, and the Trainer saves no checkpoint."""
+def muted_loggers(module: nn.Module, save: Callable[..., None] | None = None) -> Iterator[None]:
+    """Direct calls to loggers, W&B and TensorBoard log nothing; ``save_checkpoint`` is skipped, or goes to ``save``."""
     from lightning_fed.module_state.interception import divert, divert_trackers
 
     loggers = getattr(getattr(module, "_trainer", None), "_loggers", None)  # no list during a vectorized step
     with Patches() as patches:
         divert_trackers(patches, ignore_log, loggers if type(loggers) is list else ())
         if type(loggers) is list:  # on the class, since a new attribute of the Trainer would count as a step's effect
-            divert(patches, type(module._trainer), "save_checkpoint", ignore_log)
+            divert(patches, type(module._trainer), "save_checkpoint", save or ignore_log)
         yield
 
 

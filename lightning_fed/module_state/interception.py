@@ -40,13 +40,13 @@ def divert_trackers(patches: Patches, instead: Callable[..., Any], loggers: Iter
         divert(patches, owner, name, instead)
 
 
-def keep_saved_files(patches: Patches) -> None:
-    """In this thread, ``torch.save`` overwrites no file."""
+def skip_torch_save(patches: Patches, skips: Callable[[Any], bool] = lambda path: True) -> None:
+    """In this thread, ``torch.save`` does not write to a path; it opens paths without ``open``."""
 
-    def open_new(open_archive: Callable[[Any], Any], file: Any) -> Any:
-        return open_archive(io.BytesIO() if isinstance(file, str | os.PathLike) and os.path.isfile(file) else file)
+    def open_unless(open_archive: Callable[[Any], Any], file: Any) -> Any:
+        return open_archive(io.BytesIO() if isinstance(file, str | os.PathLike) and skips(file) else file)
 
-    divert(patches, torch.serialization, "_open_zipfile_writer", open_new)
+    divert(patches, torch.serialization, "_open_zipfile_writer", open_unless)
 
 
 def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> None:

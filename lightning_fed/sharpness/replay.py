@@ -19,11 +19,12 @@ from lightning_fed._lightning import Callback, LightningModule, is_overridden, r
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
-from lightning_fed.module_state.interception import keep_saved_files
+from lightning_fed.module_state.interception import skip_torch_save
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
 from lightning_fed.second_pass import frozen, muted_loggers, random_state, restore_random_state
 from lightning_fed.sharpness.log_overrides import LogOverride
+from lightning_fed.sharpness.saved_files import is_saved, save_missing_checkpoint
 
 BACKWARD_HOOKS = "on_before_backward", "on_after_backward"
 
@@ -143,8 +144,8 @@ class Replay:
                 restore_random_state(recording.random)
             for part in self._loggers:
                 stack.enter_context(self.logs.second_pass(part))
-            stack.enter_context(muted_loggers(self.module))
-            keep_saved_files(stack)
+            stack.enter_context(muted_loggers(self.module, save_missing_checkpoint))
+            skip_torch_save(stack, is_saved)
             for metric, updates in zip(self._scores, recording.updates):
                 stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))
             yield set_weights

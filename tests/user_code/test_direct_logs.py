@@ -1,6 +1,7 @@
 """A step that calls W&B or a logger itself logs once for each client's minibatch, in the order of the steps."""
 
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -143,3 +144,19 @@ def test_a_step_saves_no_perturbed_weights_and_keeps_its_outputs(name):
     assert count == expected_count == 8
     if name != "gossip":  # whose consensus model includes the earlier clients' steps
         torch.testing.assert_close(saved, expected, rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:A checkpoint is saved within a client's step")
+@pytest.mark.parametrize("name", ["auto", "fedavg"])
+@pytest.mark.parametrize("by_trainer", [True, False])
+def test_a_step_that_moves_its_saved_file_finds_it_in_the_second_pass_and_gets_a_warning(name, by_trainer):
+    class Moves(training.Net):
+        def training_step(self, batch, batch_idx):
+            if self.global_step == 1:
+                self.trainer.save_checkpoint("new.pt") if by_trainer else torch.save(self.state_dict(), "new.pt")
+                Path("new.pt").replace("latest.pt")
+            return super().training_step(batch, batch_idx)
+
+    with pytest.warns(UserWarning, match="saves it again with perturbed weights"):
+        training.fit(training.strategy(name), "cpu", Moves, max_epochs=2, callbacks=SharpnessAware())
+    assert Path("latest.pt").exists() and not Path("new.pt").exists()

@@ -23,7 +23,7 @@ from lightning_fed.federation.clients.write_tracker import is_plain
 from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.module_state.checksums import fingerprint
 from lightning_fed.module_state.frozen_parameters import copied_frozen
-from lightning_fed.module_state.interception import divert
+from lightning_fed.module_state.interception import divert, skip_torch_save
 from lightning_fed.module_state.shared_values import MAX_VALUES, Name, checksum_of, is_users, reachable
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
 from lightning_fed.module_state.tensor_subclasses import local_part, whole_of
@@ -129,16 +129,11 @@ def silence_files(patches: Patches) -> None:
     """A monitor must not record the dummy weights in a file."""
     for owner in (builtins, io):
         divert(patches, owner, "open", open_without_writing)
-    divert(patches, torch.serialization, "_open_zipfile_writer", save_without_writing)
+    skip_torch_save(patches)
 
 
 def open_without_writing(open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
     return open_file(file if {*mode} <= {*"rbt"} else os.devnull, mode, *args, **kwargs)
-
-
-def save_without_writing(open_archive: Callable[[Any], Any], file: Any) -> Any:
-    """``torch.save`` opens a path without ``open``."""
-    return open_archive(io.BytesIO() if isinstance(file, str | os.PathLike) else file)
 
 
 def state_of(callback: Callback, name: str, skip: set[int]) -> Snapshot:
