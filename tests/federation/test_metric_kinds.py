@@ -91,6 +91,37 @@ def test_a_held_metric_that_steers_training_gets_a_warning(tmp_path):
         fit(Steers(Layer()), tmp_path)
 
 
+STATE_READS = {
+    "sum_value": lambda metric: metric.sum_value,
+    "metric_state": lambda metric: metric.metric_state["sum_value"],
+}
+
+
+@pytest.mark.parametrize("state", STATE_READS)
+@pytest.mark.parametrize("first_step", [0, 5])
+def test_a_state_that_steers_training_gets_a_warning(state, first_step):
+    class Steers(Sums):
+        def training_step(self, x):
+            loss = super().training_step(x)
+            return loss * STATE_READS[state](self.metric) if self.global_step >= first_step else loss
+
+    with pytest.warns(UserWarning, match=f"trains with holder.{state},"):
+        silent_trainer(FedAvgStrategy(), max_epochs=4).fit(Steers(SumMetric()), clients())
+    assert "__getattribute__" not in vars(Metric)
+
+
+@pytest.mark.filterwarnings("error:training_step trains with")
+def test_a_state_that_is_only_logged_gets_no_warning():
+    class Logs(Sums):
+        def training_step(self, x):
+            self.log("total", self.metric.sum_value.clone())
+            self.metric(x + self.w)
+            return self.w.square()
+
+    silent_trainer(FedAvgStrategy(), max_epochs=3).fit(module := Logs(SumMetric()), clients())
+    assert module.result == 21
+
+
 @pytest.mark.parametrize("evaluate", ["personal", "both", "clients"])
 @pytest.mark.parametrize("make", [Unregistered, SumMetric, Layer, lambda: RunningSum(99)])
 def test_a_validation_hook_counts_each_sample_once_or_warns(make, evaluate, recwarn):
