@@ -224,7 +224,7 @@ def draw_trainer(p):
     p.maybe("profiler", 0.02, "simple")
     p.flags(enable_progress_bar=0.08, enable_model_summary=0.05, deterministic=0.04, detect_anomaly=0.01)
     if "batchnorm" in p:
-        p.flags(sync_batchnorm=0.05)
+        p.flags(sync_batchnorm=0.3)
 
 
 def draw_callbacks(p):

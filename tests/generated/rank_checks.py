@@ -16,7 +16,7 @@ from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data", "A gradient hook"
-OF_SINGLE_MINIBATCHES = "HeteroFL measures BatchNorm statistics on single"
+OF_SINGLE_MINIBATCHES = "BatchNorm statistics are measured on single"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
 OF_SIMULATION += ("An epoch hook gives all clients the same",)

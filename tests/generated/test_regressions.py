@@ -35,6 +35,7 @@ TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bo
 STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
 PROGRAMS = {
     "HeteroFL measures synchronized statistics on whole minibatches": ("replicas", STATIC_NORM),
+    "DIMAT's synchronized statistics": ("replicas", STATIC_NORM | {"strategy": "dimat"}),
     "a sanity check does not round the loaded average": (
         "resume",
         {"strategy": "econtrol", "precision": "bf16-true", "num_sanity_val_steps": -1, "val_check_interval": 0.7}
@@ -1147,7 +1148,8 @@ def test_a_split_sampler_counts_its_passes_after_the_last_index(in_tmp_path):
     [
         ("sharded", {"strategy": "fedavg", "hooks_gradients": True}, "A gradient hook"),
         ("sites", {"strategy": "fedrep", "evaluate": "both"}, "Each site evaluates"),
-        ("replicas", STATIC_NORM | {"data": "loaders"}, "HeteroFL measures"),
+        ("replicas", STATIC_NORM | {"data": "loaders"}, "statistics are measured"),
+        ("replicas", STATIC_NORM | {"strategy": "dimat", "data": "loaders"}, "statistics are measured"),
         ("masked", {"strategy": "fednova", "unequal": 13, "rate_by_loss": True}, "ranks drift apart"),
     ],
 )

@@ -55,7 +55,8 @@ class DIMATStrategy(IndependentGossipStrategy):
         # Pairwise matchings contradict each other, so separate merges of the same models would never agree.
         for stage, matrix in enumerate(through_first(self.num_clients) if is_one_average(weights) else [weights]):
             for i, own, others in models_of_neighbors(models, matrix, exchange):
-                view, (x, b) = LocalView(self, i, self.samples), (each[self.bank.slot(i)] for each in models)
+                view = LocalView(self, i, self.samples, measures=self.reset_statistics)
+                x, b = (each[self.bank.slot(i)] for each in models)
                 merged = others[0][1] if stage else aligned_average(view, own, others)
                 if stage and self.independent_init and self.optimizer_state_policy == "keep":
                     rank_zero_warn("DIMAT reorders units but not optimizer state. Pass optimizer_state='reset'.")

@@ -19,6 +19,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.rounds.client_pass import each_client
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import on_gpu, training_loss
+from lightning_fed.strategies.norm_batches import normalized_batch_size
 
 Batches = list[tuple[Any, int]]  # with their sizes
 
@@ -30,14 +31,17 @@ class LocalView:
         strategy: whose client.
         client: of this rank.
         samples: about how many of its samples to use, in minibatches that are spread evenly over its data.
+        measures: whether :meth:`statistics` will be used.
     """
 
-    def __init__(self, strategy: FederatedStrategy, client: int, samples: int) -> None:
+    def __init__(self, strategy: FederatedStrategy, client: int, samples: int, *, measures: bool = False) -> None:
         assert strategy.lightning_module is not None
         self.strategy, self.module, self.client = strategy, strategy.lightning_module, client
         stride = math.ceil(len(strategy.shards[client]) / samples)
+        self._norms = [x for x in self.module.modules() if isinstance(x, _BatchNorm) and x.track_running_stats]
+        batch_size = normalized_batch_size(strategy, self._norms, "reset_statistics=False") if measures else None
         with isolate_rng(include_cuda=on_gpu(self.module)):
-            self.batches: Batches = [*islice(strategy._minibatches_of(client), 0, None, stride)]
+            self.batches: Batches = [*islice(strategy._minibatches_of(client, batch_size), 0, None, stride)]
 
     def groups(self, model: Model) -> list[Group]:
         """The model's hidden units, with their activations.
@@ -70,9 +74,7 @@ class LocalView:
 
     def statistics(self, model: Model) -> Tensor:
         """The model's float buffers, with BatchNorm's statistics replaced by their means over the minibatches."""
-        norms = [
-            layer for layer in self.module.modules() if isinstance(layer, _BatchNorm) and layer.track_running_stats
-        ]
+        norms = self._norms
         batches = [(batch, size) for batch, size in self.batches if size > 1]  # one sample has no variance
         if not norms or not batches:
             return model.buffers

@@ -18,8 +18,8 @@ from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.federation.rounds.client_pass import each_client
-from lightning_fed.federation.steps.single_samples import unsynchronized_norms
 from lightning_fed.second_pass import MissingForward, training_loss
+from lightning_fed.strategies.norm_batches import normalized_batch_size
 from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -67,19 +67,6 @@ def read_inputs(
                 )
 
 
-def normalized_batch_size(strategy: ServerStrategy, norms: dict[str, _BatchNorm]) -> int:
-    """How many samples the layers normalize together in training."""
-    work = strategy.sampler.work
-    if {*norms.values()} <= {*unsynchronized_norms(strategy._connected_module, work.ranks_per_client > 1)}:
-        return work.batch_size
-    if strategy.federation.sources is not None:
-        rank_zero_warn(
-            "HeteroFL measures BatchNorm statistics on single minibatches of this loader, whereas synchronized layers "
-            "train on those of all of a client's ranks. pool_statistics=True does not depend on the batch size."
-        )
-    return work.client_batch_size
-
-
 def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:
     """The server's buffers ``[F]`` with the global model's mean minibatch statistics on the contributors' data."""
 
@@ -105,7 +92,8 @@ def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Bat
     for client in mine if strategy.sampler.work.shuffle else ():  # minibatches of sorted data have too little variance
         order = permutation(sizes[client], Stream.CLIENT_PASS, strategy.seed, strategy.round, client)
         shards[client] = torch.as_tensor(shards[client])[order].numpy()
-    load = partial(strategy._minibatches_of, batch_size=normalized_batch_size(strategy, norms))
+    batch_size = normalized_batch_size(strategy, norms.values(), "pool_statistics=True")
+    load = partial(strategy._minibatches_of, batch_size=batch_size)
     mean_of = partial(each_client, strategy.federation, strategy._connected_module, of_batch, strategy.x)
     with Patch(strategy.federation.data, "shards", shards):
         for client in mine:
