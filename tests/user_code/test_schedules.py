@@ -2,6 +2,8 @@
 
 import warnings
 from functools import partial
+from operator import attrgetter
+from types import SimpleNamespace
 
 import lightning.pytorch as pl
 import numpy as np
@@ -461,3 +463,33 @@ def test_client_steps_warn_if_they_repeat_a_manual_step_per_epoch(when, rate, re
     trainer.fit(StepsByHand(), DataLoader(torch.ones(9)))
     assert trainer.optimizers[0].param_groups[0]["lr"] == rate
     assert any("only in an epoch's last batch" in str(each.message) for each in recwarn) == (when == "last batch")
+
+
+def holder_layer(scheduler):
+    (layer := type("Holder", (torch.nn.Module,), {"__module__": __name__})()).scheduler = scheduler
+    return layer
+
+
+HOLDERS = {
+    "a list of dictionaries": (lambda each: [{"scheduler": each}], lambda held: held[0]["scheduler"]),
+    "a helper": (lambda each: SimpleNamespace(scheduler=each), attrgetter("scheduler")),
+    "a layer": (holder_layer, attrgetter("scheduler")),
+}
+
+
+@pytest.mark.parametrize("schedule_by", ["trainer_steps", "client_steps"])
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_nested_scheduler_advances_like_a_returned_one(holder, schedule_by):
+    hold, scheduler_of = HOLDERS[holder]
+
+    class Holds(Slope):
+        def configure_optimizers(self):
+            self.held = hold(warm_up(optimizer := super().configure_optimizers()))
+            return optimizer
+
+        def optimizer_step(self, *args, **kwargs):
+            super().optimizer_step(*args, **kwargs)
+            scheduler_of(self.held).step()
+
+    held, returned = (fit(fed.FedAvgStrategy(schedule_by=schedule_by), each) for each in (Holds(None), Slope()))
+    assert weight(held) == pytest.approx(weight(returned), abs=1e-12)

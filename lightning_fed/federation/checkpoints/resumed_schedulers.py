@@ -7,14 +7,14 @@ from typing import Any
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.steps.scheduler_steps import schedulers_in
+from lightning_fed.federation.steps.scheduler_steps import held_schedulers, schedulers_in
 
 
 def watch_unsaved_schedulers(module: LightningModule, patches: Patches) -> None:
     """For a resumed fit: checkpoints hold only the schedulers that ``configure_optimizers`` returns."""
     saved = [config.scheduler for config in module.trainer.lr_scheduler_configs]
     saved += [inner for each in saved if hasattr(each, "__dict__") for inner in schedulers_in(each)]
-    unsaved: list[Any] = [each for each in schedulers_in(module) if each not in saved]
+    unsaved: list[Any] = [each for each in held_schedulers(module) if each not in saved]
 
     def run_epoch(advance: Callable[[], None]) -> None:
         if names := [type(each).__name__ for each in unsaved if getattr(each, "last_epoch", None) == 0]:

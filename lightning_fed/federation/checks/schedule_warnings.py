@@ -7,12 +7,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler
-
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checks.step_reads import watch_step_reads
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.scheduler_steps import held_schedulers
 from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.rate_jumps import watch_rate_jumps
@@ -117,8 +116,8 @@ def warn_of_stored_length(federation: Federation, module: LightningModule, epoch
 
 def all_schedulers(trainer: Trainer) -> list[Any]:
     """Those of the Trainer, and those in the module's attributes."""
-    known, held = [config.scheduler for config in trainer.lr_scheduler_configs], vars(trainer.lightning_module).values()
-    return known + [each for each in held if isinstance(each, LRScheduler) and each not in known]
+    known = [config.scheduler for config in trainer.lr_scheduler_configs]
+    return known + [each for each in held_schedulers(trainer.lightning_module) if each not in known]
 
 
 def step_schedulers(trainer: Trainer) -> list[Any]:

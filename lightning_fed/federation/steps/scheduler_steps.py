@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed._lightning.patches import Patch, Patches, unpatched_state, without_patches
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.held_values import held_parts
 from lightning_fed.federation.clients.values import SHORT, inner_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -42,6 +43,7 @@ class SchedulerSteps:
         self._module, self._bank, self._is_paused = module, bank, is_paused
         self._has_begun = False  # a resumed fit may begin within a round
         self._schedulers: list[Any] = []
+        self._held: tuple[int, list[LRScheduler]] = -1, []
         self._load_settled = self.snapshot()
         self._client: int | None = None
         self._settled: list[partial[Any]] = []
@@ -57,7 +59,9 @@ class SchedulerSteps:
         trainer = self._module.trainer
         known = [config.scheduler for config in trainer.lr_scheduler_configs]
         known += [each for owner in (self._module, *trainer.optimizers) for each in schedulers_in(owner)]
-        nested = walk(enumerate(known), lambda _, scheduler: enumerate(schedulers_in(scheduler)))
+        if self._held[0] != trainer.current_epoch:  # this search is too slow for rounds of one step
+            self._held = trainer.current_epoch, held_schedulers(self._module)
+        nested = walk(enumerate(known + self._held[1]), lambda _, scheduler: enumerate(schedulers_in(scheduler)))
         self._schedulers = [*{id(each): each for _, each in nested}.values()]
         self._active, self._has_begun = [], True
 
@@ -203,6 +207,11 @@ def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
     """Those in an object's attributes, also in a collection."""
     for value in vars(owner).values():
         yield from (each for each in (value, *islice(inner_of(value), SHORT)) if isinstance(each, LRScheduler))
+
+
+def held_schedulers(module: LightningModule) -> list[LRScheduler]:
+    """Those in the module's attributes, also in nested collections, helper objects and the user's layers."""
+    return [part for _, part in held_parts(module) if isinstance(part, LRScheduler)]
 
 
 def is_stepped_per_epoch(scheduler: Any, trainer: Trainer) -> bool:
