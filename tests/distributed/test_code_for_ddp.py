@@ -127,6 +127,29 @@ def test_a_validation_hook_may_log_training_outputs_that_an_idle_rank_lacks():
     assert [metrics for metrics, _, _ in run_ranks(2, fit, LogsAfterValidation, {"cohort_size": 1})] == [alone] * 2
 
 
+class CreatesInStep(Net):
+    def training_step(self, batch, batch_idx):
+        if batch_idx == 0:
+            self.first_input = batch[0].mean().item()
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        self.log("first", self.first_input, sync_dist=True)
+
+
+class CreatesAndCollects(CreatesInStep, LogsList):
+    def on_train_epoch_end(self):
+        LogsList.on_train_epoch_end(self)
+        super().on_train_epoch_end()
+
+
+@pytest.mark.parametrize("kind", [CreatesInStep, CreatesAndCollects])
+def test_an_idle_ranks_hook_may_read_an_attribute_that_steps_create(kind):
+    alone, _, _ = fit(kind, {"cohort_size": 1}, devices=1)
+    for metrics, _, _ in run_ranks(2, fit, kind, {"cohort_size": 1}):
+        assert metrics["first"] == alone["first"]
+
+
 class WaitsFirst(LogsList):
     def on_train_epoch_end(self):
         self.all_gather(torch.zeros(1))

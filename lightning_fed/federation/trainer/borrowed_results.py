@@ -1,4 +1,4 @@
-"""Lends collected outputs to a rank without a sampled client, whose ``on_train_epoch_end`` fails on empty lists."""
+"""Lends outputs and attributes that steps create to a rank without a client, if its ``on_train_epoch_end`` fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from lightning_fed.federation.clients.placement import host_mask
 from lightning_fed.federation.clients.plain_form import restored, to_plain
-from lightning_fed.federation.clients.values import equal
+from lightning_fed.federation.clients.values import ABSENT, equal
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.second_pass import without_metrics
@@ -52,7 +52,10 @@ def run_with_results(local: LocalStep, hook: Callable[[], None]) -> bool:
 def results_of_another_rank(local: LocalStep) -> dict[str, Any]:
     """Those of the first rank that has any, as plain values; nothing if this one has its own. A collective call."""
     ranks, own = local.federation.ranks, local.bank.own
-    have = ranks.gather_plain(mine := bool(places := own.results()) + bool(own.num_results()))  # 1: only a history
+    created = {name: place for name, place in own.places.items() if own.value_of(None, name) is ABSENT}
+    places = own.results() | {name: place for name, place in created.items() if place.get() is not ABSENT}
+    mine = 2 * (bool(own.results()) + bool(own.num_results())) or int(bool(places))  # 2: only a history
+    have = ranks.gather_plain(mine)
     if min(have) == max(have):
         return {}
     lent = {}
