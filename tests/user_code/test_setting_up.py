@@ -150,6 +150,23 @@ def test_set_up_that_only_the_first_client_runs_gets_a_warning():
         fit(type("WithDefault", (GuardsByLoss,), {"factor": 1.0}), FedAvgStrategy(num_clients=4))
 
 
+@pytest.mark.filterwarnings("error:Only the first client")
+def test_counts_per_class_are_not_taken_for_skipped_set_up():
+    class Counts(Net):
+        def __init__(self):
+            super().__init__()
+            self.counts = [{"count": 0} for _ in range(4)]
+
+        def training_step(self, batch, batch_idx):
+            seen.append(entry := self.counts[len(seen) % 4])
+            entry["count"] += 1
+            return super().training_step(batch, batch_idx)
+
+    seen = []
+    fit(Counts, FedAvgStrategy(num_clients=4))
+    assert len({*map(id, seen)}) >= 4
+
+
 def test_the_error_of_a_client_that_has_skipped_the_set_up_names_the_fix():
     with pytest.raises(AttributeError, match=r"no attribute 'factor'.*Guard it with a bool"):
         fit(GuardsByLoss, FedAvgStrategy(num_clients=4))

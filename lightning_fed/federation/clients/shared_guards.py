@@ -33,11 +33,15 @@ def share_handles(own: CombinedValues, name: str, guarded: Collection[str], num_
 def warn_of_skipped_setup(own: CombinedValues, found_by: Mapping[int, list[str]]) -> None:
     """``found_by`` has the clients of the first joint step in order, each with the places that it has added."""
     first, *others = found_by
-    names = [name for name in found_by[first] if name in own.places]
-    names = [name for name in names if all(equal(own.value_of(x, name), own.value_of(None, name)) for x in others)]
-    if names:
+    changed = (key for key in own.places for x in others if not equal(own.value_of(x, key), own.value_of(None, key)))
+    of_others = {*map(without_indices, changed)}  # the data may choose an entry, as in counts per class
+    if names := [name for name in found_by[first] if name in own.places and without_indices(name) not in of_others]:
         rank_zero_warn(
             f"Only the first client's first step has set {[name.removesuffix(CONTENTS) for name in names[:3]]}, of "
             "which each client has its own. If a layer, function or cache guards this set-up, clients share the guard "
             "and the others have skipped it. Guard it with a bool, or move it to __init__."
         )
+
+
+def without_indices(name: str) -> str:
+    return ".".join(key for key in name.removesuffix(CONTENTS).split(".") if not key.isdigit())
