@@ -200,9 +200,10 @@ class HasCausalMask:
     def __init__(self, *args):
         super().__init__(*args)
         self.register_buffer("causal", nn.Transformer.generate_square_subsequent_mask(2))
+        self.register_buffer("indices", torch.arange(1.0, 9))  # which no mean may round down
 
     def regularized(self, loss, y):
-        return super().regularized(loss, y) * self.causal.softmax(dim=1)[0, 0]
+        return super().regularized(loss, y) * self.causal.softmax(dim=1)[0, 0] / (37 - self.indices.long().sum())
 
 
 class LeavesLayerOut:

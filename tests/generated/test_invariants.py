@@ -51,6 +51,13 @@ def test_a_constant_buffer_is_not_rounded(p, monkeypatch):
     assert torch.equal(run.weights["table"], TABLE)
 
 
+@pytest.mark.parametrize("name", ["fedavg", "diloco", "modest", "fedbuff", "ifca", "heterofl"])
+@pytest.mark.parametrize("seed", [15, 44])
+def test_a_server_does_not_round_a_constant_buffer_in_float64(name, seed):
+    run = fit({"strategy": name, "causal_mask": True, "clients": 5, "unequal": seed}, records=False)
+    assert run.weights["indices"].tolist() == [*range(1, 9)]
+
+
 @pytest.mark.parametrize("name", ["fedem", "fedftg", "heterofl"])
 def test_reading_a_server_model_changes_no_state(name, monkeypatch):
     monkeypatch.setitem(MIXINS, "counts", CountsCalls)

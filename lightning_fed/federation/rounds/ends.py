@@ -147,6 +147,7 @@ def mix(federation: Federation) -> None:
     """Run the algorithm's communication, of parameters and then of float buffers."""
     algorithm, bank, exchange = federation.algorithm, federation.bank, federation.exchange
     federation.consensus.before_mix()
+    earlier = [each.clone() for each in algorithm._averaged_buffers()[:1] if each.dtype == torch.float64]
     algorithm.mix(federation.rows, exchange)
     if bank.buffers.width and federation.policy.float_buffers == "mix":
         bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
@@ -159,6 +160,8 @@ def mix(federation: Federation) -> None:
                 f"{type(algorithm).__name__}.mix runs a second time in each round, for the module's float buffers, and "
                 f"has changed {changed[0]!r} again. Override mix_buffers, or derive from ServerStrategy."
             )
+        for buffers in algorithm._averaged_buffers() if earlier else ():  # sums in float64 keep other types exact
+            undo_rounding(federation, buffers, parts_of(federation, earlier[0]), None)
         for buffers in (bank.buffers.matrix, *algorithm._averaged_buffers()):
             bank.unit_vectors.restore(buffers)
         bank.infinite_entries.restore(bank.buffers.matrix)
