@@ -477,6 +477,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.filterwarnings("error:Each client advances")
 @pytest.mark.parametrize("schedule_by", ["trainer_steps", "client_steps"])
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_a_nested_scheduler_advances_like_a_returned_one(holder, schedule_by):
@@ -493,3 +494,17 @@ def test_a_nested_scheduler_advances_like_a_returned_one(holder, schedule_by):
 
     held, returned = (fit(fed.FedAvgStrategy(schedule_by=schedule_by), each) for each in (Holds(None), Slope()))
     assert weight(held) == pytest.approx(weight(returned), abs=1e-12)
+
+
+@pytest.mark.parametrize("hook", ["on_train_batch_start", "on_train_batch_end", "on_before_optimizer_step"])
+def test_a_scheduler_outside_the_module_that_each_client_steps_gets_a_warning(hook):
+    class Hides(Slope):
+        def configure_optimizers(self):
+            outside.append(warm_up(optimizer := super().configure_optimizers()))
+            return optimizer
+
+    outside, step = [], lr_scheduler.LRScheduler.step
+    setattr(Hides, hook, lambda *args: outside[-1].step())
+    with pytest.warns(UserWarning, match="Each client advances the same LambdaLR"):
+        fit(fed.FedAvgStrategy(), Hides(None))
+    assert lr_scheduler.LRScheduler.step is step
