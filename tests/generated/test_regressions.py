@@ -35,6 +35,11 @@ TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bo
 STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
 PROGRAMS = {
     "HeteroFL measures synchronized statistics on whole minibatches": ("replicas", STATIC_NORM),
+    "an average drops an observer's infinite start": (
+        "runs",
+        {"strategy": "dfedsam", "rounds_per_epoch": 2, "seed": 6, "participation": True}
+        | {"averaging": "ema", "observes_range": True},
+    ),
     "DIMAT's synchronized statistics": ("replicas", STATIC_NORM | {"strategy": "dimat"}),
     "a sanity check does not round the loaded average": (
         "resume",

@@ -62,6 +62,15 @@ class ConsensusAverage:
         for _ in range(deferred):
             with Patch(callback, "should_update", lambda **index: True), Patch(callback, "_latest_update_step", -1):
                 self._update()
+        if deferred and self._federation.bank.infinite_entries:
+            self._replace_infinite()
+
+    def _replace_infinite(self) -> None:
+        """A consensus model keeps a range observer's infinite start for some rounds; its average would forever."""
+        buffers = dict(self._federation.bank.module.named_buffers())
+        for name, average in self._average.module.named_buffers():
+            if average.is_floating_point() and name in buffers and buffers[name].shape == average.shape:
+                average.copy_(average.where(average.isfinite(), buffers[name].to(average)))
 
     @property
     def _average(self) -> Any:
