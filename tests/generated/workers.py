@@ -128,6 +128,8 @@ class SecondRank:
                 self.pipe.close()
                 inherited_pipe.close()
                 self.serve(theirs)
+            except BaseException:
+                traceback.print_exc()
             finally:
                 os._exit(0)
         theirs.close()
