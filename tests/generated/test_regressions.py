@@ -40,6 +40,10 @@ PROGRAMS = {
         {"strategy": "dfedsam", "rounds_per_epoch": 2, "seed": 6, "participation": True}
         | {"averaging": "ema", "observes_range": True},
     ),
+    "a site's check of step settings does not choose the next cohort": (
+        "sites",
+        {"strategy": "fedavg", "participation": True, "schedules_decay": True, "local_steps": 1},
+    ),
     "DIMAT's synchronized statistics": ("replicas", STATIC_NORM | {"strategy": "dimat"}),
     "a sanity check does not round the loaded average": (
         "resume",

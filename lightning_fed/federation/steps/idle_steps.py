@@ -44,8 +44,8 @@ class IdleSteps:
 
 def has_unequal_work(federation: Federation) -> bool:
     """Whether some clients take fewer steps than others in the round of the present joint step."""
-    if len(federation.cohort) < federation.num_clients:
-        return True
     sampler, joint = federation.sampler, federation.position.joint_batch
+    if len(federation.cohort_of(joint.round)) < federation.num_clients:  # choosing the next one may be collective
+        return True
     turns = sampler.turns_in(joint.round)[joint.phase].tolist()
     return len({*map(sampler.work.batches_per_phase, sampler.sizes, turns)}) > 1
