@@ -15,11 +15,11 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.step_watchers.data_flow import DataFlow
 
 TRACED_CLIENTS, LONGEST_PAUSE = 4, 100  # tracing is slow; the pause is in Trainer steps
 STATE_INTERVAL = 8  # Trainer steps between searches for the first read of a state, which slow down all attributes
+LIBRARIES = "torch.", "torchmetrics.", "lightning.", "pytorch_lightning.", "lightning_fed."  # whose reads do not count
 Metrics = list[tuple[str, Metric]]
 
 
@@ -64,7 +64,8 @@ class MetricReads:
             if not (is_state or (id(metric) in names and attribute == "metric_state")):
                 return value
             caller = sys._getframe(1)
-            if is_users(caller.f_globals.get("__name__")) and caller.f_locals.get("self") is not metric:
+            is_users = not caller.f_globals.get("__name__", "").startswith(LIBRARIES)
+            if is_users and caller.f_locals.get("self") is not metric:
                 if flow is not None and isinstance(value, Tensor) and not value.is_sparse:
                     value = value.view_as(value)  # the metric's own use of the state is not followed
                 self._reads_states = True
