@@ -19,15 +19,19 @@ class Positions(nn.Module):
     def __init__(self, kind):
         super().__init__()
         self.kind, self.length, self.tables = kind, 0, {}
+        if kind == "allocated":
+            self.register_buffer("table", torch.zeros(32, 1), persistent=False)
 
     def forward(self, length):
         if self.kind == "none" or (length != self.length if self.kind == "exact" else length > self.length):
             self.length, table = length, torch.arange(length)[:, None].cos()
             if self.kind == "buffer":
                 self.register_buffer("table", table, persistent=False)
+            elif self.kind == "allocated":
+                self.table[:length] = table
             else:
                 self.tables["cpu"] = table
-        table = self.table if self.kind == "buffer" else self.tables["cpu"]
+        table = self.table if self.kind in ("buffer", "allocated") else self.tables["cpu"]
         return table if self.kind == "exact" else table[:length]
 
 
@@ -61,7 +65,7 @@ def fit(kind, strategy=FedAvgStrategy, devices=1, resume=None, save=None):
 
 
 @pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
-@pytest.mark.parametrize("kind", ["grows", "exact", "buffer"])
+@pytest.mark.parametrize("kind", ["grows", "exact", "buffer", "allocated"])
 def test_the_length_comes_with_its_table(kind, strategy):
     assert fit(kind, strategy) == fit("none", strategy)
 
@@ -72,8 +76,9 @@ def test_it_does_in_a_resumed_fit_without_steps(tmp_path):
 
 
 @pytest.mark.integration
-def test_it_does_on_two_ranks():
-    assert run_ranks(2, fit, "grows", FedAvgStrategy, 2) == [pytest.approx(fit("none"))] * 2
+@pytest.mark.parametrize("kind", ["grows", "allocated"])
+def test_it_does_on_two_ranks(kind):
+    assert run_ranks(2, fit, kind, FedAvgStrategy, 2) == [pytest.approx(fit("none"))] * 2
 
 
 @pytest.mark.parametrize(("steps", "has_sum"), [(2, False), (1, False), (1, True)])

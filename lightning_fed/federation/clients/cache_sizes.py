@@ -29,10 +29,19 @@ def axes_of_size(
 
 
 def _of_size(value: Any, size: Any, common: Container[int]) -> Iterator[tuple[Any, list[int]]]:
-    """The tensors and arrays in a value, each with its axes of this size."""
+    """The tensors and arrays in a value, each with its axes that have this size or are filled up to it."""
     for leaf in islice(atoms_of(value, common), SHORT):
         if type(size) is int and is_leaf(leaf) and not getattr(leaf, "is_nested", False):
-            yield leaf, [axis for axis, each in enumerate(getattr(leaf, "shape", ())) if each == size > 1]
+            long = [axis for axis, each in enumerate(getattr(leaf, "shape", ())) if each >= size > 1]
+            yield leaf, [axis for axis in long if leaf.shape[axis] == size or _is_filled(leaf, axis, size)]
+
+
+def _is_filled(leaf: Any, axis: int, size: int) -> bool:
+    """Whether an entry of zeros follows the last one of a cache that was allocated in advance."""
+    with suppress(TypeError, ValueError, RuntimeError):  # such as text or a sparse tensor
+        last, following = (bool(leaf[(*[slice(None)] * axis, index)].any()) for index in (size - 1, size))
+        return last and not following
+    return False
 
 
 def checksums(
@@ -55,14 +64,14 @@ def checksums(
         for name, key in (pair for pair in pairs if {*pair} <= own.keys()):
             for number, (leaf, matching) in enumerate(_of_size(own[key], own[name], common)):
                 along = [axis for axis in matching if (key, axis) in axes[name]]
-                for index, checksum in enumerate(_leading_sums(leaf, along) if along else ()):
+                for index, checksum in enumerate(_leading_sums(leaf, along, own[name]) if along else ()):
                     found.setdefault(CHECKSUM.join(["", name, f"{key} {number} {index}"]), []).append(checksum)
     return found
 
 
-def _leading_sums(leaf: Any, axes: list[int]) -> list[float]:
+def _leading_sums(leaf: Any, axes: list[int], size: int) -> list[float]:
     """A weighted sum of each leading entry along the first axis; a square mask gives its first column."""
-    lengths = dict.fromkeys(axes, 1) | {axes[0]: COMPARED}
+    lengths = dict.fromkeys(axes, 1) | {axes[0]: min(size, COMPARED)}
     with suppress(TypeError, ValueError, RuntimeError):  # such as text or a sparse tensor
         part = torch.asarray(leaf[tuple(slice(lengths.get(axis)) for axis in range(leaf.ndim))], copy=True)
         entries = part.detach().cpu().real.double().movedim(axes[0], 0)[..., None].flatten(1).nan_to_num(0, 1, -1)
