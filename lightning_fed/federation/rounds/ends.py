@@ -147,9 +147,11 @@ def mix(federation: Federation) -> None:
     """Run the algorithm's communication, of parameters and then of float buffers."""
     algorithm, bank, exchange = federation.algorithm, federation.bank, federation.exchange
     federation.consensus.before_mix()
-    earlier = [each.clone() for each in algorithm._averaged_buffers()[:1] if each.dtype == torch.float64]
+    mixes_buffers = bank.buffers.width and federation.policy.float_buffers == "mix"
+    kept = algorithm._averaged_buffers()[:1] if mixes_buffers else []
+    earlier = [each.clone() for each in kept if each.dtype == torch.float64]
     algorithm.mix(federation.rows, exchange)
-    if bank.buffers.width and federation.policy.float_buffers == "mix":
+    if mixes_buffers:
         bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
         before = federation.state.marks() if type(algorithm).mix_buffers is Algorithm.mix_buffers else {}
         own = [] if algorithm._averaged_buffers() else [*map(torch.clone, parts_of(federation, bank.buffers.matrix))]
