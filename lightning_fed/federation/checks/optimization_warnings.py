@@ -19,6 +19,7 @@ from lightning_fed.module_state.tensor_subclasses import is_variable
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.second_pass import warn_if_maximized
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
+from lightning_fed.step_watchers.hidden_schedulers import watch_hidden_schedulers
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
 from lightning_fed.step_watchers.sample_order import watch_lengths, watch_sample_order
 
@@ -77,10 +78,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             metrics = [(type(each).__name__ if name.startswith(HELD) else name, each) for name, each in metrics]
             MetricReads(module, metrics, lambda: federation.bank.bound).install(hooks, patches)
-        has_step_hooks = hooks.local.hooks_in_use or hooks.local.sees_ends or is_in_use("on_train_batch_start", module)
-        if (has_step_hooks or not module.automatic_optimization) and not is_compiled:
-            from lightning_fed.step_watchers.hidden_schedulers import watch_hidden_schedulers
-
+        if not is_compiled:
             watch_hidden_schedulers(trainer, lambda: federation.bank.bound, patches)
         ends = "on_train_epoch_end", "on_validation_epoch_end", "on_train_end", "on_fit_end"
         has_hooks = any(is_in_use(hook, module) for hook in ends)
