@@ -20,7 +20,6 @@ from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.process_groups import communication_device
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.equal_buffers import exact_mean
 from lightning_fed.federation.rounds.spectral_norms import settle_norms, was_settled
 from lightning_fed.module_state.precision import state_dtype
 
@@ -87,7 +86,11 @@ class Consensus:
         if bank.num_shared < bank.rows.width:
             own = self._personal_mean(bank.rows.matrix[:, bank.num_shared :])
             model = torch.cat([model.to(own), own])
-        return model, exact_mean(self.federation, self._buffers(bank.buffers.matrix))
+        if len(buffers := self._buffers(bank.buffers.matrix)):
+            from lightning_fed.federation.rounds.equal_buffers import exact_mean
+
+            buffers = exact_mean(self.federation, buffers)
+        return model, buffers
 
     def _reduce(self, function: Callable[[Tensor, Exchange], Tensor], rows: Tensor) -> Tensor:
         return function(rows, self.federation.exchange)

@@ -14,7 +14,6 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.position import no_clients
-from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
 from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 from lightning_fed.federation.rounds.status import send_status_along, sends_status_along
 
@@ -152,6 +151,8 @@ def mix(federation: Federation) -> None:
     earlier = [each.clone() for each in kept if each.dtype == torch.float64]
     algorithm.mix(federation.rows, exchange)
     if mixes_buffers:
+        from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
+
         bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
         before = federation.state.marks() if type(algorithm).mix_buffers is Algorithm.mix_buffers else {}
         own = [] if algorithm._averaged_buffers() else [*map(torch.clone, parts_of(federation, bank.buffers.matrix))]
