@@ -19,8 +19,9 @@ def watch_rate_reads(trainer: Trainer, is_outdated: Callable[[], bool], patches:
             has_warned = True
             rank_zero_warn(
                 "on_train_batch_end runs before the scheduler's step, unlike in plain Lightning, because the program "
-                "has its own lr_scheduler_step or scheduler.step, or because fine-tuning ends the epoch. It sees the "
-                "rate of the step just taken. To read or set the next rate, use on_train_batch_start."
+                "has its own lr_scheduler_step or scheduler.step, or because fine-tuning or MoDeST's aggregation ends "
+                "the epoch. It sees the rate of the step just taken. To read or set the next rate, use "
+                "on_train_batch_start."
             )
         return getter(*args, **kwargs)
 

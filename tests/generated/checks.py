@@ -14,6 +14,8 @@ from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
 from tests.generated.callbacks import OWN_CALLBACKS
 from tests.generated.comparisons import (
+    LATE_SCHEDULER,
+    USE_NEXT_RATE,
     compare_metrics,
     compare_outputs,
     compare_runs,
@@ -511,7 +513,7 @@ class Trial(RankChecks):
             raise Skipped("the second fit has warned that it starts anew")
         if "extra_state" in self.p and any("instead of their own count" in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook gives all clients a rounded mean")
-        if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
+        if USE_NEXT_RATE & {*self.p} and any(LATE_SCHEDULER in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
         with unless_warned(run, *["Fine-tuning"] * (self.p.get("rewrite") == "second_fit")):  # after the first
             compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)

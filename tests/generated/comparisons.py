@@ -6,6 +6,8 @@ from contextlib import contextmanager
 from tests.generated.verdicts import Skipped, Wrong
 
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
+LATE_SCHEDULER = "on_train_batch_end runs before the scheduler's"
+USE_NEXT_RATE = {"uses_next_rate", "decays_at_last_batch"}  # in that hook
 LOST_VALUES = "The fit resumes within an epoch"
 
 
@@ -85,8 +87,8 @@ def of_unequal_steps(p):
 
 def of_late_schedulers(p):
     """The warning that a hook has read or set the rate before the program's own scheduler has set it."""
-    is_late = "foreign_scheduler" in p and bool({"uses_next_rate", "decays_at_last_batch"} & {*p})
-    return ["on_train_batch_end runs before the scheduler's"] * is_late
+    is_late = "foreign_scheduler" in p and bool(USE_NEXT_RATE & {*p})
+    return [LATE_SCHEDULER] * is_late
 
 
 def of_left_gradients(p):

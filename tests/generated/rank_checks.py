@@ -1,7 +1,9 @@
 """The promises that are checked on several ranks."""
 
 from tests.generated.comparisons import (
+    LATE_SCHEDULER,
     LOST_VALUES,
+    USE_NEXT_RATE,
     compare_metrics,
     compare_weights,
     of_reloads,
@@ -176,7 +178,8 @@ class RankChecks:
             run.logged = {}  # its leader waits for no rank's logs
             for record in (run, usual):
                 record.validations = [each._replace(place=each.place[0]) for each in record.validations]
-        with unless_warned(usual, *of_unequal_steps(p), UNEQUAL_WRITES), unless_warned(run, *OF_FAULT_TOLERANCE):
+        expected = *OF_FAULT_TOLERANCE, *[LATE_SCHEDULER] * bool(is_modest and USE_NEXT_RATE & {*p})
+        with unless_warned(usual, *of_unequal_steps(p), UNEQUAL_WRITES), unless_warned(run, *expected):
             compare_weights(run, usual.weights, 1e-6)
             with unless_warned(run, "With on_peer_loss='drop', a fractional"):
                 self.same_as(usual, run, 1e-6)

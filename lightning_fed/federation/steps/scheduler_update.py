@@ -45,7 +45,7 @@ class SchedulerUpdate:
         intervals = {config.interval for config in module.trainer.lr_scheduler_configs}
         return "step" in intervals or bool(intervals and self._loop._num_ready_batches_reached())
 
-    def _follows_fine_tuning(self) -> bool:
+    def is_postponed(self) -> bool:
         """Whether the epoch's update would be due, but for the fine-tuning that ends this round."""
         module, federation, part = self._local.module, self._local.federation, self._local.part
         if not (part and part.is_last and module.automatic_optimization and federation.phases[-1].after_mix):
@@ -62,7 +62,7 @@ class SchedulerUpdate:
 
     def shown(self) -> AbstractContextManager[None]:
         """A context for a client's hooks."""
-        if not ((is_due := self._is_due()) or self._follows_fine_tuning()):
+        if not ((is_due := self._is_due()) or self.is_postponed()):
             return nullcontext()
         if is_due and not self._must_wait():
             return self._early()

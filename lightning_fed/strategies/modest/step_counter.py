@@ -31,6 +31,7 @@ class StepCounter:
         if self._fit.joint_step.module.automatic_optimization:
             patches.wrap(loop, ENDS_WINDOW, self._before_last)
             patches.wrap(self._fit.joint_step.hooks.schedulers, "ends_early", self._before_last)
+            patches.wrap(self._fit.joint_step.hooks.schedulers, "is_postponed", self._is_update_postponed)
             patches.wrap(loop.automatic_optimization, "run", self._run_automatic)
             patches.wrap(loop, "update_lr_schedulers", self._update_schedulers)
         else:
@@ -39,6 +40,12 @@ class StepCounter:
 
     def _before_last(self, condition: Callable[[], bool]) -> bool:
         return condition() and self._loop.batch_idx < self._last
+
+    def _is_update_postponed(self, is_postponed: Callable[[], bool]) -> bool:
+        """Per-epoch schedulers step only after the further Trainer steps, and so after every client's last hook."""
+        configs = self._loop.trainer.lr_scheduler_configs
+        is_per_epoch = any(config.interval == "epoch" and not config.reduce_on_plateau for config in configs)
+        return is_postponed() or (is_per_epoch and self._loop.batch_idx >= self._last)
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
         self._last = self._fit.federation.sampler.max_steps_per_epoch - 1
