@@ -44,6 +44,10 @@ PROGRAMS = {
         "sites",
         {"strategy": "fedavg", "participation": True, "schedules_decay": True, "local_steps": 1},
     ),
+    "a teacher's updates do not change the weights that pruning rewinds to": (
+        "ranks",
+        {"strategy": "fedavg", "seed": 3, "cohort_size": 2, "resets_teacher": True, "pruning": "lottery"},
+    ),
     "DIMAT's synchronized statistics": ("replicas", STATIC_NORM | {"strategy": "dimat"}),
     "a sanity check does not round the loaded average": (
         "resume",

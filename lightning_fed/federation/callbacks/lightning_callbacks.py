@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -78,6 +79,8 @@ def adapt_callbacks(
         if isinstance(callback, ModelPruning) and federation.num_clients > 1:
             patches.hide_from_copies(callback)
             patches.wrap(callback, "apply_pruning", partial(prune_consensus, module))
+            # Without the copy, one client's updates of a frozen teacher would change the weights to rewind to.
+            patches.wrap(callback, "_copy_param", lambda rewind, new, old, name: rewind(new, deepcopy(old), name))
         if isinstance(callback, ThroughputMonitor):
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
         if isinstance(callback, EarlyStopping) and is_of_global_model(callback.monitor, federation):
