@@ -48,6 +48,7 @@ PROGRAMS = {
         "ranks",
         {"strategy": "fedavg", "seed": 3, "cohort_size": 2, "resets_teacher": True, "pruning": "lottery"},
     ),
+    "DIMAT after a hook has removed a layer with buffers": ("runs", {"strategy": "dimat", "swaps_layers": True}),
     "DIMAT's synchronized statistics": ("replicas", STATIC_NORM | {"strategy": "dimat"}),
     "a sanity check does not round the loaded average": (
         "resume",

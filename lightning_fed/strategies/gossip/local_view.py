@@ -95,7 +95,8 @@ class LocalView:
     def _traced(self, model: Model, batches: Batches) -> tuple[Trace, Tensor]:
         """The trace of a model's steps, and their mean loss."""
         bank = self.strategy.bank
-        buffers = {layer.name: self.module.get_buffer(layer.name) for layer in bank.buffer_layers}
+        names = {layer.name for layer in bank.buffer_layers}  # a hook may have removed some of their layers
+        buffers = {name: each for name, each in self.module.named_buffers(remove_duplicate=False) if name in names}
         trace = Trace(dict(bank.named_parameters()), buffers)
 
         def of_batch(module: LightningModule, batch: Any) -> Tensor:
