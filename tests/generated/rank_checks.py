@@ -101,6 +101,7 @@ class RankChecks:
             raise
         whole = self.on_two_ranks(p)
         expected = *OF_SHARDS, *["A step looks up a gathered"] * ("reads_moments" in p)
+        expected += ("The ranks of a client have different learning rates",) * ("rate_by_loss" in p)
         with unless_warned(run, *expected), unless_warned(whole, "on_after_backward sees"):
             self.same_as(whole, run, 1e-6)
 

@@ -6,6 +6,7 @@ import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.client_rates import rates_of
 
 
 def warn_of_unequal_replicas(federation: Federation) -> None:
@@ -33,6 +34,13 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
                 "The ranks' weights differ within a client, because they exchange only gradients and a step has "
                 "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
                 "client, or set ranks_per_client=1."
+            )
+    if ranks.replicas is not None:  # shards have no copies that could be compared
+        of_ranks = ranks.site.gather_plain([federation.exchange.host, [rate for _, rate in rates_of(bank)]])
+        if any(rates != dict(of_ranks)[host] for host, rates in of_ranks):
+            rank_zero_warn(
+                "The ranks of a client have different learning rates, so its copies or shards are trained unequally. "
+                "Set the rate from values that are equal on all its ranks, or set ranks_per_client=1."
             )
     if (method := federation.single_step_required_by) and differs(bank.consensus[0][: bank.num_shared]):
         rank_zero_warn(
