@@ -1,12 +1,19 @@
-"""The batch size with which a strategy measures BatchNorm statistics outside the clients' steps."""
+"""The layers and the batch size with which a strategy measures BatchNorm statistics outside the clients' steps."""
 
 from collections.abc import Iterable
 
+from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms
 from lightning_fed.federation.strategy import FederatedStrategy
+
+
+def tracking_norms(module: nn.Module) -> dict[str, _BatchNorm]:
+    """The BatchNorm layers that have running statistics, by name."""
+    norms = {name: layer for name, layer in module.named_modules() if isinstance(layer, _BatchNorm)}
+    return {name: layer for name, layer in norms.items() if layer.track_running_stats}
 
 
 def normalized_batch_size(strategy: FederatedStrategy, norms: Iterable[_BatchNorm], fix: str) -> int:

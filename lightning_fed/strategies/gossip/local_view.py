@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.modules.batchnorm import _BatchNorm
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_warn
@@ -19,7 +18,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.rounds.client_pass import each_client
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import on_gpu, training_loss
-from lightning_fed.strategies.norm_batches import normalized_batch_size
+from lightning_fed.strategies.norm_batches import normalized_batch_size, tracking_norms
 
 Batches = list[tuple[Any, int]]  # with their sizes
 
@@ -38,7 +37,7 @@ class LocalView:
         assert strategy.lightning_module is not None
         self.strategy, self.module, self.client = strategy, strategy.lightning_module, client
         stride = math.ceil(len(strategy.shards[client]) / samples)
-        self._norms = [x for x in self.module.modules() if isinstance(x, _BatchNorm) and x.track_running_stats]
+        self._norms = [*tracking_norms(self.module).values()]
         batch_size = normalized_batch_size(strategy, self._norms, "reset_statistics=False") if measures else None
         with isolate_rng(include_cuda=on_gpu(self.module)):
             self.batches: Batches = [*islice(strategy._minibatches_of(client, batch_size), 0, None, stride)]

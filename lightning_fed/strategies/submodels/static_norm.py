@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
@@ -22,12 +22,6 @@ from lightning_fed.second_pass import MissingForward, training_loss
 from lightning_fed.strategies.norm_batches import normalized_batch_size
 from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
-
-
-def tracking_norms(module: nn.Module) -> dict[str, _BatchNorm]:
-    """The BatchNorm layers that have running statistics, by name."""
-    norms = {name: layer for name, layer in module.named_modules() if isinstance(layer, _BatchNorm)}
-    return {name: layer for name, layer in norms.items() if layer.track_running_stats}
 
 
 def updated_norms(strategy: ServerStrategy, buffers: Tensor, norms: dict[str, _BatchNorm]) -> dict[str, _BatchNorm]:

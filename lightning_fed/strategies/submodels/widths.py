@@ -15,17 +15,13 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.second_pass import isolated, restored_requires_grad
+from lightning_fed.strategies.norm_batches import tracking_norms
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
 from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.submodels.narrowing import NotNarrowable
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
-from lightning_fed.strategies.submodels.static_norm import (
-    measured_buffers,
-    pooled_buffers,
-    tracking_norms,
-    updated_norms,
-)
+from lightning_fed.strategies.submodels.static_norm import measured_buffers, pooled_buffers, updated_norms
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 KEPT_WHOLE = "parameters that are not narrowed"  # in a checkpoint's settings
