@@ -26,18 +26,17 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
             "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
             "Change all weights alike on every rank, or use FedEControlStrategy."
         )
-    if not bank.one_model and ranks.replicas is not None:
-        mine = [federation.exchange.host, norm_of(bank.rows.matrix[:1])]
-        last = dict(norms := ranks.site.gather_plain(mine))
-        if any(abs(norm - last[host]) > 1e-6 * norm for host, norm in norms):
+    if ranks.replicas is not None:
+        norm = 0.0 if bank.one_model else norm_of(bank.rows.matrix[:1])
+        of_ranks = ranks.site.gather_plain([federation.exchange.host, norm, [rate for _, rate in rates_of(bank)]])
+        last = {host: (norm, rates) for host, norm, rates in of_ranks}
+        if any(abs(norm - last[host][0]) > 1e-6 * norm for host, norm, _ in of_ranks):
             rank_zero_warn(
                 "The ranks' weights differ within a client, because they exchange only gradients and a step has "
                 "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
                 "client, or set ranks_per_client=1."
             )
-    if ranks.replicas is not None:  # shards have no copies that could be compared
-        of_ranks = ranks.site.gather_plain([federation.exchange.host, [rate for _, rate in rates_of(bank)]])
-        if any(rates != dict(of_ranks)[host] for host, rates in of_ranks):
+        if any(rates != last[host][1] for host, _, rates in of_ranks):  # also of shards, which have no copies
             rank_zero_warn(
                 "The ranks of a client have different learning rates, so its copies or shards are trained unequally. "
                 "Set the rate from values that are equal on all its ranks, or set ranks_per_client=1."

@@ -46,7 +46,7 @@ class SchedulerUpdate:
         return "step" in intervals or bool(intervals and self._loop._num_ready_batches_reached())
 
     def is_postponed(self) -> bool:
-        """Whether the epoch's update would be due, but for the fine-tuning that ends this round."""
+        """Whether the epoch's update would be due, but for later steps: fine-tuning, or MoDeST's after a failure."""
         module, federation, part = self._local.module, self._local.federation, self._local.part
         if not (part and part.is_last and module.automatic_optimization and federation.phases[-1].after_mix):
             return False

@@ -53,8 +53,8 @@ def results_of_another_rank(local: LocalStep) -> dict[str, Any]:
     """Those of the first rank that has any, as plain values; nothing if this one has its own. A collective call."""
     ranks, own = local.federation.ranks, local.bank.own
     created = {name: place for name, place in own.places.items() if own.value_of(None, name) is ABSENT}
-    places = own.results() | {name: place for name, place in created.items() if place.get() is not ABSENT}
-    mine = 2 * (bool(own.results()) + bool(own.num_results())) or int(bool(places))  # 2: only a history
+    places = (results := own.results()) | {name: place for name, place in created.items() if place.get() is not ABSENT}
+    mine = 2 * (bool(results) + bool(own.num_results())) or int(bool(places))  # 2: only a history
     have = ranks.gather_plain(mine)
     if min(have) == max(have):
         return {}
