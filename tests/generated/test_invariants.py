@@ -58,6 +58,24 @@ def test_a_server_does_not_round_a_constant_buffer_in_float64(name, seed):
     assert run.weights["indices"].tolist() == [*range(1, 9)]
 
 
+class WritesIndices:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.register_buffer("indices", torch.zeros(40))
+
+    def training_step(self, batch, batch_idx):
+        self.indices.copy_(torch.arange(40) + self.current_epoch)
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.parametrize("name", ["fedavg", "diloco", "modest", "gossip", "ifca"])
+@pytest.mark.parametrize("seed", [15, 44])
+def test_indices_that_all_clients_write_alike_stay_whole_in_float64(name, seed, monkeypatch):
+    monkeypatch.setitem(MIXINS, "indices", WritesIndices)
+    run = fit({"strategy": name, "rewritten": "indices", "clients": 5, "unequal": seed, "max_epochs": 2}, records=False)
+    assert run.weights["indices"].tolist() == [*range(1, 41)]
+
+
 @pytest.mark.parametrize("name", ["fedem", "fedftg", "heterofl"])
 def test_reading_a_server_model_changes_no_state(name, monkeypatch):
     monkeypatch.setitem(MIXINS, "counts", CountsCalls)

@@ -151,7 +151,7 @@ def mix(federation: Federation) -> None:
     earlier = [each.clone() for each in kept if each.dtype == torch.float64]
     algorithm.mix(federation.rows, exchange)
     if mixes_buffers:
-        from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
+        from lightning_fed.federation.rounds.equal_buffers import keep_exact_in_float64, parts_of, undo_rounding
 
         bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
         before = federation.state.marks() if type(algorithm).mix_buffers is Algorithm.mix_buffers else {}
@@ -163,8 +163,7 @@ def mix(federation: Federation) -> None:
                 f"{type(algorithm).__name__}.mix runs a second time in each round, for the module's float buffers, and "
                 f"has changed {changed[0]!r} again. Override mix_buffers, or derive from ServerStrategy."
             )
-        for buffers in algorithm._averaged_buffers() if earlier else ():  # sums in float64 keep other types exact
-            undo_rounding(federation, buffers, parts_of(federation, earlier[0]), None)
+        keep_exact_in_float64(federation, earlier)
         for buffers in (bank.buffers.matrix, *algorithm._averaged_buffers()):
             bank.unit_vectors.restore(buffers)
         bank.infinite_entries.restore(bank.buffers.matrix)

@@ -40,6 +40,17 @@ def undo_rounding(federation: Federation, means: Tensor, originals: list[Tensor]
         mean.copy_(original.where(is_rounded, mean))
 
 
+def keep_exact_in_float64(federation: Federation, earlier: list[Tensor]) -> None:
+    """The same for a server's buffers that were, or now are, equal on all clients; sums in float64 keep others exact.
+
+    ``earlier`` holds their values before averaging, if they are float64. New values are recognized if they are whole.
+    """
+    for before in earlier:
+        for buffers in federation.algorithm._averaged_buffers():
+            for original in (buffers.round(), before):
+                undo_rounding(federation, buffers, parts_of(federation, original), None)
+
+
 def exact_mean(federation: Federation, buffers: Tensor) -> Tensor:
     """The same for the consensus model's buffers ``[B]``, if they are the mean of the clients' present ones."""
     algorithm, rows = federation.algorithm, federation.bank.buffers.matrix
