@@ -496,6 +496,20 @@ def test_a_nested_scheduler_advances_like_a_returned_one(holder, schedule_by):
     assert weight(held) == pytest.approx(weight(returned), abs=1e-12)
 
 
+def test_a_scheduler_that_only_a_bound_method_holds_advances_like_a_returned_one():
+    class Holds(Slope):
+        def configure_optimizers(self):
+            self.advance = warm_up(optimizer := super().configure_optimizers()).step
+            return optimizer
+
+        def optimizer_step(self, *args, **kwargs):
+            super().optimizer_step(*args, **kwargs)
+            self.advance()
+
+    held, returned = (fit(fed.FedAvgStrategy(), each) for each in (Holds(None), Slope()))
+    assert weight(held) == pytest.approx(weight(returned), abs=1e-12)
+
+
 @pytest.mark.parametrize("hook", ["on_train_batch_start", "on_train_batch_end", "on_before_optimizer_step"])
 def test_a_scheduler_outside_the_module_that_each_client_steps_gets_a_warning(hook):
     class Hides(Slope):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import islice
+from types import MethodType
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
@@ -210,8 +211,9 @@ def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
 
 
 def held_schedulers(module: LightningModule) -> list[LRScheduler]:
-    """Those in the module's attributes, also in nested collections, helper objects and the user's layers."""
-    return [part for _, part in held_parts(module) if isinstance(part, LRScheduler)]
+    """Those in the module's attributes, also in nested collections, helper objects, bound methods and layers."""
+    parts = (part.__self__ if type(part) is MethodType else part for _, part in held_parts(module))
+    return [part for part in parts if isinstance(part, LRScheduler)]
 
 
 def is_stepped_per_epoch(scheduler: Any, trainer: Trainer) -> bool:
