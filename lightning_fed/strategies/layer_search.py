@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -12,9 +13,10 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.nn.modules.batchnorm import _NormBase
 from torch.utils._pytree import tree_map
+from torch.utils.data import DataLoader
 
-from lightning_fed._lightning import LightningModule, TrainerFn, isolate_rng, rank_zero_warn
-from lightning_fed._lightning.patches import Patch
+from lightning_fed._lightning import CombinedLoader, LightningModule, TrainerFn, isolate_rng, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.compression.compressor import Layer
 from lightning_fed.federation.module.dry_run import call_step, dry_run, first_minibatch, training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -25,6 +27,7 @@ from lightning_fed.strategies.decisions import decided
 
 HEAD, ORDER = "head layer", "layer order"  # among the settings in a checkpoint
 MAX_OPTIMIZERS = 3  # substitutes that a dry run tries
+SUBSTITUTE_STEPS = 100  # per epoch
 LARGE = 2**16  # elements of an activation that a dry run does not keep
 
 
@@ -131,10 +134,15 @@ def conclusive_run(module: LightningModule, batch: Any) -> Run | None:
 
 
 def losses_with_optimizers(module: LightningModule, num_substitutes: int, batch: Any) -> Any:
-    """For a step that uses its optimizers. Those that depend on the length of the fit cannot be created yet."""
+    """For a step that uses its optimizers or the length of the fit. That is unknown yet, so both have substitutes."""
     optimizers = [torch.optim.SGD(module.parameters(), 1e-3) for _ in range(num_substitutes)]
     config = optimizers, [torch.optim.lr_scheduler.StepLR(each, 1) for each in optimizers]
-    with Patch(module, "configure_optimizers", lambda: config) if optimizers else nullcontext():
+    with Patches() as patches:
+        if optimizers:
+            patches.set(module, "configure_optimizers", lambda: config)
+            patches.set(loop := module.trainer.fit_loop, "max_batches", SUBSTITUTE_STEPS)
+            batches: Any = [batch] * SUBSTITUTE_STEPS
+            patches.set(loop, "_combined_loader", CombinedLoader(DataLoader(batches, collate_fn=itemgetter(0))))
         module.trainer.strategy.setup_optimizers(module.trainer)
         return training_losses(module, batch)
 

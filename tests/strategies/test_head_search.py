@@ -166,6 +166,25 @@ def test_a_step_that_needs_later_hooks():
         assert head_of(Late("a b c fc", loss="not yet")) == ["fc.weight", "fc.bias"]
 
 
+LENGTHS = {
+    "loader": lambda trainer: len(trainer.train_dataloader),
+    "batches": lambda trainer: int(trainer.num_training_batches),
+    "estimate": lambda trainer: trainer.estimated_stepping_batches,
+}
+
+
+@pytest.mark.parametrize("kind", [Net, Manual])
+@pytest.mark.parametrize("length", LENGTHS)
+def test_a_step_that_reads_the_length_of_the_fit(length, kind):
+    def loss(net, h, y):
+        net.lengths.append(LENGTHS[length](net.trainer))
+        return main_loss(net, h, y)
+
+    module = kind(loss=loss)
+    module.lengths = []
+    assert head_of(module) == ["fc.weight", "fc.bias"] and {*module.lengths} == {2}
+
+
 def test_the_search_has_no_side_effects():
     def loss(net, h, y):
         net.seen.append(float(torch.rand(())))
