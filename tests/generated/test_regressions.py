@@ -588,6 +588,14 @@ PROGRAMS = {
         "resume",
         UNEQUAL | {"participation": True, "ramps": True, "data": "loaders", "save": "step"},
     ),
+    **{
+        f"a shared stream that one client reads further, saved at {where}": (
+            "resume",
+            {"strategy": "fedavg", "clients": 3, "shuffle": True, "drop_last": True, "stream": True}
+            | {"per_client": "work", "save_at": 2, **save},
+        )
+        for where, save in {"an epoch's end": {}, "a step": {"save": "step"}}.items()
+    },
     "spectral norms of generated weights": ("resume", {"strategy": "hyperfl", "layer": "spectral_norm"}),
     "spectral norms of written weights": (
         "resume",

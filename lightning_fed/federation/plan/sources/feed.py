@@ -16,12 +16,13 @@ Share = tuple[Any, float]  # a rank's minibatch, and its weight among the ranks 
 
 
 class Position(NamedTuple):
-    """A pass of the source, the minibatches taken from it, and the feed's offset and ``last``."""
+    """A pass of the source, the minibatches taken from it, the feed's offset and ``last``, and its largest offset."""
 
     number: int
     taken: int
     offset: int
     last: dict[int, int] | None = None
+    reached: int = 0
 
 
 class Feed:
@@ -44,6 +45,7 @@ class Feed:
         self.last: dict[int, int] | None = None
         # Clients with fewer minibatches start their next local epoch earlier, so the others' minibatches wait here.
         self._waiting: dict[int, tuple[Position, Share]] = {}
+        self._reached = 0  # the offset of the interrupted run, which resumes at the first waiting minibatch
 
     def read(self, step: int, active: Sequence[int], cohort: Container[int]) -> dict[int, Share]:
         """The minibatches of the clients that train in a step of the phase, on any rank; ``cohort`` trains in any."""
@@ -52,9 +54,11 @@ class Feed:
         if self.last is not None:
             return self._read_on(self.last, active, cohort)
         if step == 0:
+            while self.offset < self._reached:
+                self._next()
             if self.offset % self.length or (self.offset and self.is_truncated):
                 self.source.restart()
-            self.offset, self._waiting = 0, {}
+            self.offset, self._reached, self._waiting = 0, 0, {}
         wanted = {client: self._offset_of(client, step) for client in active}
         for offset in range(self.offset, max(wanted.values()) + 1):
             entry = self._here(), self._next()
@@ -97,18 +101,19 @@ class Feed:
     def position(self) -> Position:
         """Before the first minibatch that no client has received yet."""
         first = self._waiting[min(self._waiting)][0] if self._waiting else self._here()
-        return first if self.last is None else first._replace(last=dict(self.last))
+        return first._replace(last=self.last and dict(self.last), reached=max(self.offset, self._reached))
 
     def state_dict(self, earlier: Position | None = None) -> dict[str, Any]:
         """The current position, or an earlier one, as plain values."""
-        number, taken, offset, last = earlier or self.position
+        number, taken, offset, last, reached = earlier or self.position
         state = {**self.source.state_dict(number, taken, may_ask_loader=earlier is None), "offset": offset}
+        state |= {"reached": reached} if reached > offset else {}
         return state if last is None else {**state, "last": last}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go to a saved position."""
         self.source.load_state_dict(state)
-        self.offset, self._waiting = state["offset"], {}
+        self.offset, self._reached, self._waiting = state["offset"], state.get("reached", 0), {}
         self.last = dict(state["last"]) if "last" in state else None
 
     def _here(self) -> Position:
