@@ -167,6 +167,23 @@ def test_counts_per_class_are_not_taken_for_skipped_set_up():
     assert len({*map(id, seen)}) >= 4
 
 
+@pytest.mark.filterwarnings("error:Only the first client")
+def test_nor_is_a_value_that_every_step_assigns():
+    class Assigns(Net):
+        def __init__(self):
+            super().__init__()
+            self.tasks = []
+
+        def validation_step(self, batch, batch_idx):
+            self.tasks = ["a"]
+
+        def training_step(self, batch, batch_idx):
+            self.tasks = ["a"]
+            return super().training_step(batch, batch_idx)
+
+    assert fit_after_a_sanity_check(Assigns, FedAvgStrategy(num_clients=4)).tasks == ["a"]
+
+
 def test_the_error_of_a_client_that_has_skipped_the_set_up_names_the_fix():
     with pytest.raises(AttributeError, match=r"no attribute 'factor'.*Guard it with a bool"):
         fit(GuardsByLoss, FedAvgStrategy(num_clients=4))

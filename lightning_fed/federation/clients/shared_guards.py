@@ -35,7 +35,8 @@ def warn_of_skipped_setup(own: CombinedValues, found_by: Mapping[int, list[str]]
     first, *others = found_by
     changed = (key for key in own.places for x in others if not equal(own.value_of(x, key), own.value_of(None, key)))
     of_others = {*map(without_indices, changed)}  # the data may choose an entry, as in counts per class
-    if names := [name for name in found_by[first] if name in own.places and without_indices(name) not in of_others]:
+    names = [name for name in found_by[first] if name in own.places and without_indices(name) not in of_others]
+    if names := [name for name in names if not equal(own.value_of(first, name), own.value_of(None, name))]:
         rank_zero_warn(
             f"Only the first client's first step has set {[name.removesuffix(CONTENTS) for name in names[:3]]}, of "
             "which each client has its own. If a layer, function or cache guards this set-up, clients share the guard "
