@@ -54,7 +54,7 @@ def moved(value: Any, device: torch.device) -> Any:
     if is_variable(value) and value.device != device:
         return variable(value.to(device), moved(value.grad, device))
     if isinstance(value, Tensor):
-        return value.to(device)
+        return value if value.device == device else value.to(device)  # a subclass may override `to`
     if isinstance(value, torch.Generator):
         return generator_on(value, device)
     if not has_parts(value):
