@@ -100,6 +100,8 @@ def test_a_shared_number_that_times_writes_gets_a_warning(callback):
 
 EFFECTS = {
     "buffers": lambda module, batch, value: module.center.fill_(value),
+    "buffers, by assignment": lambda module, batch, value: setattr(module, "center", module.center * 0 + value),
+    "the module, by a tensor": lambda module, batch, value: setattr(module, "beta", torch.full((2,), value)),
     "the minibatch": lambda module, batch, value: batch.mul_(value),
     "the optimizer's settings": lambda module, batch, value: module.optimizers().param_groups[0].update(eps=value),
     "the module": lambda module, batch, value: setattr(module, "beta", value),
@@ -118,7 +120,7 @@ def test_the_warning_names_the_effect_of_shared_state(effect, recwarn):
 
     fit(Decays, 3)
     found = [str(each.message).partition(",")[0] for each in recwarn if "A callback changes" in str(each.message)]
-    assert found == [f"A callback changes {effect} and updates Decays.value"] * bool(effect)
+    assert found == [f"A callback changes {effect.partition(',')[0]} and updates Decays.value"] * bool(effect)
 
 
 @pytest.mark.parametrize("of_optimizer", [False, True])

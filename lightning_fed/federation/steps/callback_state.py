@@ -77,10 +77,10 @@ class CallbackState:
             layers = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
             readers |= {
                 "weights": lambda: fingerprints([*bank.parameters, *teacher_weights(bank)]),
-                "buffers": lambda: fingerprints(bank.buffers.tensors),
+                "buffers": lambda: fingerprints(each for layer in layers for each in layer["_buffers"].values()),
                 "the minibatch": lambda: fingerprints(tree_leaves(local.part.batch)),
                 "the optimizer's settings": lambda: numbers_of(groups),
-                "the module": lambda: numbers_of(layers),
+                "the module": lambda: (numbers_of(layers), fingerprints(small_values(layers))),
             }
         return lambda: {effect: read() for effect, read in readers.items()}
 
@@ -109,7 +109,11 @@ def summary_of(value: Any) -> Any:
 
 def fingerprints(values: Iterable[Any]) -> int:
     tensors = (local_part(each) for each in values if torch.is_tensor(each))
-    return hash(tuple(fingerprint(each) for each in tensors if is_writable(each) and each.numel()))
+    return hash(tuple(fingerprint(each) for each in tensors if is_writable(each) and each.numel() and not each.is_meta))
+
+
+def small_values(stores: Iterable[dict[str, Any]]) -> Iterable[Any]:
+    return (value for store in stores for value in store.values() if type(value) is torch.Tensor and is_small(value))
 
 
 def numbers_of(stores: Iterable[dict[str, Any]]) -> list[float]:
