@@ -262,6 +262,8 @@ class Trial(RankChecks):
         if not all(value.isfinite().all() for value in finite.values()):
             raise Wrong("weights are not finite")
         initial = {"net.gain": torch.ones(1)} | run.initial_weights  # which `setup` may create
+        if run.global_step == 0 and "early_stopping" in self.p:  # within the first accumulation window
+            has_no_round |= fit(without(self.p, "strategy", *NOT_ALONE) | {"only_client": 0}).global_step == 0
         if largest_difference(run.weights, initial)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
         numbers, generator = list(run.hook_numbers.values()), torch.Generator()

@@ -185,5 +185,5 @@ class RankChecks:
             with unless_warned(run, "With on_peer_loss='drop', a fractional"):
                 self.same_as(usual, run, 1e-6)
             if "sites" not in p:
-                own = [name for name in run.weights if name.startswith("statistics.") and "early_stopping" in p]
-                compare_weights(other, without(run.weights, *own), 1e-6)  # not averaged, and ranks stop a round apart
+                with unless_warned(other, "With on_peer_loss='drop', rank 1 has trained on"):
+                    compare_weights(other, run.weights, 1e-6)

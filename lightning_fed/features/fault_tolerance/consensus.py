@@ -51,7 +51,7 @@ class SharedDataConsensus(PeerConsensus):
         self._changes: dict[str, float] = {}
 
     def watch_hooks(self) -> None:
-        self._before = self._norms()
+        self._before = self.norms()
 
     def take_changes(self) -> dict[str, float]:
         """The new weighted norms of the tensors that hooks have changed, by name."""
@@ -62,16 +62,17 @@ class SharedDataConsensus(PeerConsensus):
         is_new = self.is_stale
         super().refresh(ends_epoch=ends_epoch)
         if is_new:
-            self._before = self._norms() if ends_epoch else {}
+            self._before = self.norms() if ends_epoch else {}
 
     def hide(self) -> None:
         super().hide()
         if before := self._before:
-            self._changes = {name: norm for name, norm in self._norms().items() if norm != before.get(name)}
+            self._changes = {name: norm for name, norm in self.norms().items() if norm != before.get(name)}
             self._before = {}
 
     @torch.no_grad()
-    def _norms(self) -> dict[str, float]:
+    def norms(self) -> dict[str, float]:
+        """The weighted norms of the module's tensors, without a large frozen base."""
         bank = self.federation.bank
         kept = {*bank.parameters, *copied_frozen(bank.module, bank.parameters, bank.rows.width)}
         buffers = {layer.name for layer in bank.buffer_layers}

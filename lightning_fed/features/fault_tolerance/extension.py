@@ -21,7 +21,6 @@ from lightning_fed.features.fault_tolerance.catching_up import (
     state_at_start,
 )
 from lightning_fed.features.fault_tolerance.early_ends import EarlyEnds
-from lightning_fed.features.fault_tolerance.leaders_results import results_of, take_results
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.features.fault_tolerance.network.meetings import END_OF_ROUND
 from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, Peers
@@ -164,17 +163,12 @@ class FaultTolerance(Extension):
                 peers.stop()
 
     def finish(self, trainer: Trainer) -> None:
-        """Give all ranks the leader's model and, with shared data, its metrics and the paths of its checkpoints."""
+        """Give all ranks the leader's model."""
         federation = self.federation
-        peers = None if federation.ranks.are_sites else federation.peers
-        if peers is not None:
-            peers.snapshots.own_results = results_of(trainer)
         was_written = federation.bank.is_written()
         adopt_model(federation, self._with_peers(final_model))
         if not was_written:  # or a further fit would take it for what the user has written, and give it to all clients
             federation.bank.seal()
-        if peers is not None and not federation.ranks.is_global_zero:
-            take_results(trainer, peers.snapshots.leaders_results)
 
     def teardown(self) -> None:
         if isinstance(self.federation.ranks, ElasticRanks):

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
-from math import isclose
+from math import inf, isclose
 from typing import Any, cast
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.fault_tolerance.consensus import SharedDataConsensus
 from lightning_fed.features.fault_tolerance.extension import FaultTolerance
+from lightning_fed.features.fault_tolerance.leaders_results import results_of, take_results
 from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochReport
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.clients.logs import Logs
@@ -104,6 +106,26 @@ class SharedData(FaultTolerance):
                 f"With on_peer_loss='drop', the module shows the mean of {names[0]!r} over the leader's clients only. "
                 "To average over all, keep it in persistent buffers, or use EMAWeightAveraging."
             )
+
+    def finish(self, trainer: Trainer) -> None:
+        """The others also get the leader's metrics and the paths of its checkpoints."""
+        if (peers := self.federation.peers) is None:
+            return super().finish(trainer)
+        peers.snapshots.own_results = results_of(trainer) | self._final_state()
+        super().finish(trainer)
+        if not self.federation.ranks.is_global_zero:
+            take_results(trainer, leaders := peers.snapshots.leaders_results)
+            mine = self._final_state()
+            is_ahead = mine["epochs"] > leaders.get("epochs", inf)
+            if is_ahead and not isclose(mine["norm"], leaders["norm"], rel_tol=1e-6):
+                warnings.warn(
+                    f"With on_peer_loss='drop', rank {trainer.global_rank} has trained on while the leader decided to "
+                    "stop, so its frozen or replaced layers differ. Use the leader's module, or load a checkpoint.",
+                    stacklevel=1,
+                )
+
+    def _final_state(self) -> dict[str, float]:
+        return {"epochs": float(self._trainer.current_epoch), "norm": float(sum(self._consensus.norms().values()))}
 
     def _gather(self, logs: Logs) -> list[Logs]:
         changes = {f"{CHANGE}{name!r}": norm for name, norm in self._consensus.take_changes().items()}
