@@ -274,7 +274,8 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
         bank.load_states(rows, state if keeps_states else {**state, "optimizers": [], "other optimizers": {}})
     bank.own.load_initial_values(saved.initial, bank.placement.compute)
     bank.own.load_results(saved.results, bank.placement.compute)
-    if saved.logged and (lost := [path.removesuffix(CONTENTS) for path, entries in saved.results if not entries]):
+    is_within_epoch = any("logs" in each for each in saved.logged)
+    if is_within_epoch and (lost := [path.removesuffix(CONTENTS) for path, entries in saved.results if not entries]):
         warnings.warn(
             f"The fit resumes within an epoch, and {lost[0]!r} lacks the outputs that steps had collected, which were "
             "too large or not plain values. What hooks compute from it covers only a part of this epoch. Use self.log "

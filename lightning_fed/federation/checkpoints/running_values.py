@@ -12,6 +12,8 @@ from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, 
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.rounds.metric_states import COUNTS, has_states
 
+PERSISTENT = "persistent metrics"
+
 
 class EpochSums(ABC):
     """A callback that adds something up in an epoch, on each rank for itself."""
@@ -70,17 +72,19 @@ class RunningValues:
         self.epoch_is_over, self._waiting = True, []
 
     def saved(self) -> dict[str, Any] | None:
-        """What a checkpoint keeps of the epoch: in validation as it was before, and nothing when the epoch is over."""
-        if self.epoch_is_over:
-            return None
+        """What a checkpoint keeps of the epoch: in validation as it was before, and at its end persistent metrics."""
+        if self.epoch_is_over:  # the `state_dict` has only the first rank's
+            return {PERSISTENT: kept} if self.module.trainer.world_size > 1 and (kept := self._persistent()) else None
         if self.module.trainer.validating:
             if (before := self._before_validation) is None:
                 return None
             # Else resuming would replace what validation has added to the `state_dict`, such as a best score.
-            kept = {name: state_of(each) for name, each in named_metrics(self.module) if any(each._persistent.values())}
-            return before | {"metrics": before["metrics"] | kept}
+            return before | {"metrics": before["metrics"] | self._persistent()}
         self.take()
         return self._now()
+
+    def _persistent(self) -> dict[str, Any]:
+        return {name: state_of(each) for name, each in named_metrics(self.module) if any(each._persistent.values())}
 
     def has_logged(self, metric: str) -> bool:
         """Whether training has logged it, if only in the interrupted run."""
@@ -97,9 +101,13 @@ class RunningValues:
             "callbacks": {callback.state_key: callback.running_sums() for callback in self._summing_callbacks()},
         }
 
-    def resume(self, saved: dict[str, Any]) -> None:
-        """Keep what a rank of an interrupted run has saved, until :meth:`take`."""
-        self._of_interrupted_run.append(saved)
+    def resume(self, saved: list[dict[str, Any]]) -> None:
+        """Keep what some ranks of an interrupted run have saved, until :meth:`take`."""
+        self._of_interrupted_run += [each for each in saved if PERSISTENT not in each]
+        if of_ranks := [each[PERSISTENT] for each in saved if PERSISTENT in each]:
+            from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
+
+            restore_persistent(self.module, of_ranks)
 
     def take(self) -> None:
         """Go on with what an interrupted run has saved of the epoch, if that has not happened yet.

@@ -315,8 +315,7 @@ class Checkpointing:
             self.fit.running.published = checkpoint[METRICS_KEY]
             self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
             self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
-            for logged in self.resume.logged:
-                self.fit.running.resume(logged)
+            self.fit.running.resume(self.resume.logged)
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
