@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache
-from typing import Any, NamedTuple
+from functools import cache, partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from lightning_fed._lightning import (
     rank_zero_warn,
 )
 from lightning_fed._lightning.direct_logs import LoggingBy
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
 
@@ -72,8 +72,7 @@ def isolated(
                 stack.enter_context(unlogged(part))
         if mutes_loggers:
             stack.enter_context(muted_loggers(module))
-        for metric in metrics if freezes_metrics else ():
-            stack.enter_context(frozen(metric))
+        stack.enter_context(frozen(*metrics if freezes_metrics else ()))
         yield
 
 
@@ -102,11 +101,9 @@ def untraced(module: LightningModule) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def without_metrics(module: nn.Module, context: AbstractContextManager[Any]) -> Iterator[None]:
-    """Enter a context in which the module's metrics count nothing, as for a sample that only pads a minibatch."""
-    with ExitStack() as stack, context:
-        for metric in (part for part in module.modules() if isinstance(part, Metric)):
-            stack.enter_context(frozen(metric, reuse=False))
+def without_metrics(module: nn.Module, context: AbstractContextManager[Any], *, thaws: bool = False) -> Iterator[None]:
+    """Enter a context in which metrics count nothing, as for padding; a reset lasts, unless it ``thaws`` them."""
+    with context, frozen(*(part for part in module.modules() if isinstance(part, Metric)), reuse=False, thaws=thaws):
         yield
 
 
@@ -120,13 +117,13 @@ def unlogged(module: LightningModule) -> AbstractContextManager[None]:
 @contextmanager
 def muted_loggers(module: nn.Module, save: Callable[..., None] | None = None) -> Iterator[None]:
     """Direct calls to loggers, W&B and TensorBoard log nothing; ``save_checkpoint`` is skipped, or goes to ``save``."""
-    from lightning_fed.module_state.interception import divert, divert_trackers
+    from lightning_fed.module_state.interception import divert, divert_trackers, skip_checkpoint
 
     loggers = getattr(getattr(module, "_trainer", None), "_loggers", None)  # no list during a vectorized step
     with Patches() as patches:
         divert_trackers(patches, ignore_log, loggers if type(loggers) is list else ())
         if type(loggers) is list:  # on the class, since a new attribute of the Trainer would count as a step's effect
-            divert(patches, type(module._trainer), "save_checkpoint", save or ignore_log)
+            divert(patches, type(module._trainer), "save_checkpoint", save or partial(skip_checkpoint, patches))
         yield
 
 
@@ -164,40 +161,13 @@ def ignore_log(*args: Any, **kwargs: Any) -> None:
     """A ``self.log`` that logs nothing."""
 
 
-@contextmanager
-def frozen(metric: Metric, *, reuse: bool = True) -> Iterator[None]:
-    """Calls of a metric return the batch value and leave its state unchanged.
+def frozen(*metrics: Metric, reuse: bool | Sequence[bool] = True, thaws: bool = True) -> AbstractContextManager[Any]:
+    """See :class:`~lightning_fed.module_state.frozen_metrics.FrozenMetrics`."""
+    if not metrics:
+        return nullcontext()
+    from lightning_fed.module_state.frozen_metrics import FrozenMetrics
 
-    With ``reuse``, a non-differentiable metric returns its last batch value without computing it again.
-    """
-    update, forward = metric.update, metric.forward
-
-    def batch_value(*args: Any, **kwargs: Any) -> Any:
-        last = metric._forward_cache
-        is_reusable = reuse and metric.is_differentiable is False and last is not None
-        if is_reusable and not any(getattr(value, "requires_grad", False) for value in tree_leaves(last)):
-            return last
-        state = Snapshot()
-        state.add(metric)
-        for part in metric.modules():
-            if isinstance(skipped := vars(part).get("update"), SkippedUpdate):
-                vars(part)["update"] = skipped.original
-        try:
-            return forward(*args, **kwargs)
-        finally:
-            state.restore()
-
-    with Patch(metric, "forward", batch_value), Patch(metric, "update", SkippedUpdate(update)):
-        yield
-
-
-class SkippedUpdate(NamedTuple):
-    """Replaces the ``update`` of a frozen metric."""
-
-    original: Callable[..., None]
-
-    def __call__(self, *args: Any, **kwargs: Any) -> None:
-        """Do nothing."""
+    return FrozenMetrics(metrics, [reuse] * len(metrics) if isinstance(reuse, bool) else reuse, thaws)
 
 
 def random_state(module: LightningModule) -> dict[str, Any]:

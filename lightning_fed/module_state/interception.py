@@ -49,6 +49,17 @@ def skip_torch_save(patches: Patches, skips: Callable[[Any], bool] = lambda path
     divert(patches, torch.serialization, "_open_zipfile_writer", open_unless)
 
 
+def skip_checkpoint(patches: Patches, save: Any, trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+    """Replaces ``Trainer.save_checkpoint``. The step's move of that file, as in an atomic save, is skipped too."""
+
+    def move_others(move: Callable[..., None], src: Any, *args: Any, **kwargs: Any) -> None:
+        if os.path.abspath(src) != os.path.abspath(filepath):
+            move(src, *args, **kwargs)
+
+    for name in ("rename", "replace"):  # which pathlib and shutil.move call
+        divert(patches, os, name, move_others)
+
+
 def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> None:
     """This thread may neither print, log, open a file for writing, nor write to some open files."""
 

@@ -146,8 +146,8 @@ class Replay:
                 stack.enter_context(self.logs.second_pass(part))
             stack.enter_context(muted_loggers(self.module, save_missing_checkpoint))
             skip_torch_save(stack, is_saved)
-            for metric, updates in zip(self._scores, recording.updates):
-                stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))
+            has_one_value = [each._update_count == count + 1 for each, count in zip(self._scores, recording.updates)]
+            stack.enter_context(frozen(*self._scores, reuse=has_one_value))
             yield set_weights
 
     def _snapshot(self, batch: Any) -> Snapshot:

@@ -1,5 +1,6 @@
 """A step that calls W&B or a logger itself logs once for each client's minibatch, in the order of the steps."""
 
+import shutil
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import wandb
 from gpu import training
 from lightning.pytorch.loggers import CSVLogger
 
-from lightning_fed.callbacks import SharpnessAware
+from lightning_fed.callbacks import SharpnessAware, SharpnessMonitor
 from lightning_fed.federation import selection
 from lightning_fed.second_pass import untraced
 
@@ -160,3 +161,21 @@ def test_a_step_that_moves_its_saved_file_finds_it_in_the_second_pass_and_gets_a
     with pytest.warns(UserWarning, match="saves it again with perturbed weights"):
         training.fit(training.strategy(name), "cpu", Moves, max_epochs=2, callbacks=SharpnessAware())
     assert Path("latest.pt").exists() and not Path("new.pt").exists()
+
+
+@pytest.mark.filterwarnings("ignore:A checkpoint is saved within a client's step")
+@pytest.mark.parametrize("name", ["auto", "fedavg"])
+@pytest.mark.parametrize("move", [Path.replace, shutil.move])
+def test_a_monitor_leaves_the_checkpoint_that_a_step_saves_and_moves(name, move):
+    class Moves(training.Net):
+        def training_step(self, batch, batch_idx):
+            self.trainer.save_checkpoint(f"{self.global_step}.pt", weights_only=True)
+            move(Path(f"{self.global_step}.pt"), "latest.pt")
+            return super().training_step(batch, batch_idx)
+
+    def saved(*callbacks):
+        trainer = training.fit(training.strategy(name), "cpu", Moves, max_epochs=1, callbacks=[*callbacks])
+        assert any(key.startswith("sharpness") for key in trainer.callback_metrics) == bool(callbacks)
+        return torch.load("latest.pt")["state_dict"]
+
+    torch.testing.assert_close(saved(SharpnessMonitor()), saved(), rtol=0, atol=0)

@@ -86,7 +86,7 @@ class MixtureStrategy(ClusteredStrategy):
         else:
             state.add(module)
         try:
-            with without_metrics(module, self.bank.own.hooks.repeated_pass()), substituted(module, model):
+            with without_metrics(module, self.bank.own.hooks.repeated_pass(), thaws=True), substituted(module, model):
                 return self.head.read(module, batch, step=step)
         finally:
             state.restore()
