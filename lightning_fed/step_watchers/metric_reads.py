@@ -19,7 +19,6 @@ from lightning_fed.step_watchers.data_flow import DataFlow
 
 TRACED_CLIENTS, LONGEST_PAUSE = 4, 100  # tracing is slow; the pause is in Trainer steps
 STATE_INTERVAL = 8  # Trainer steps between searches for the first read of a state, which slow down all attributes
-LIBRARIES = "torch.", "torchmetrics.", "lightning.", "pytorch_lightning.", "lightning_fed."  # whose reads do not count
 Metrics = list[tuple[str, Metric]]
 
 
@@ -30,9 +29,17 @@ class MetricReads:
         module: the user's.
         metrics: its torchmetrics objects, each after a name.
         client: returns the one whose turn it is; None in a vectorized step.
+        is_users: tells whether reads count in the Python module of this name.
     """
 
-    def __init__(self, module: LightningModule, metrics: Metrics, client: Callable[[], int | None]) -> None:
+    def __init__(
+        self,
+        module: LightningModule,
+        metrics: Metrics,
+        client: Callable[[], int | None],
+        is_users: Callable[[Any], bool],
+    ) -> None:
+        self._is_users = is_users
         self._module, self._metrics, self._client, self._has_warned = module, metrics, client, False
         self._flow, self._start, self._traced = DataFlow(), -2, set[int]()  # of the latest trace
         self._read, self._is_due = "", False  # the expression; whether it was read since that trace began
@@ -64,8 +71,7 @@ class MetricReads:
             if not (is_state or (id(metric) in names and attribute == "metric_state")):
                 return value
             caller = sys._getframe(1)
-            is_users = not caller.f_globals.get("__name__", "").startswith(LIBRARIES)
-            if is_users and caller.f_locals.get("self") is not metric:
+            if self._is_users(caller.f_globals.get("__name__")) and caller.f_locals.get("self") is not metric:
                 if flow is not None and isinstance(value, Tensor) and not value.is_sparse:
                     value = value.view_as(value)  # the metric's own use of the state is not followed
                 self._reads_states = True

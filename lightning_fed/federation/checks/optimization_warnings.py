@@ -21,6 +21,7 @@ from lightning_fed.second_pass import warn_if_maximized
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.hidden_schedulers import watch_hidden_schedulers
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
+from lightning_fed.step_watchers.overwritten_files import watch_overwritten_files
 from lightning_fed.step_watchers.sample_order import watch_lengths, watch_sample_order
 
 
@@ -77,7 +78,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
             metrics = [(type(each).__name__ if name.startswith(HELD) else name, each) for name, each in metrics]
-            MetricReads(module, metrics, lambda: federation.bank.bound).install(hooks, patches)
+            MetricReads(module, metrics, lambda: federation.bank.bound, is_users).install(hooks, patches)
+        watch_overwritten_files(lambda: federation.bank.bound if federation.bank.own.has_turn else None, patches)
         if not is_compiled:
             watch_hidden_schedulers(trainer, lambda: federation.bank.bound, patches)
         ends = "on_train_epoch_end", "on_validation_epoch_end", "on_train_end", "on_fit_end"

@@ -388,6 +388,10 @@ class ServerStrategy(LocalWorkMixin):
     def on_train_start(self) -> None:
         super().on_train_start()
         checks.warn_of_clipping(self)
+        if self.privacy is None and (self.server.has_optimizer or not self.declares("is_plain_average")):
+            from lightning_fed.strategies.server.moving_averages import MovingAverages
+
+            MovingAverages(self).install(self.fit.patches)
         if self.federation.joint_index:  # a resumed round does not start again
             self.client_weights.check_data(self.federation)
 
