@@ -49,7 +49,8 @@ def check_apart(module: nn.Module) -> None:
     if pair := overlapping((*module.named_parameters(), *module.named_buffers())):
         raise ValueError(
             f"{pair[0]!r} and {pair[1]!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) "
-            "but are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."
+            "but are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`, "
+            "take a slice in `forward`, or separate them with `.clone()`."
         )
 
 

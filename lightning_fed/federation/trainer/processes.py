@@ -101,7 +101,8 @@ class FederationProcesses(RankSettings):
         if has_single_rank_group():  # as LightningModule.all_gather documents
             rank_zero_warn(
                 "On one device, self.all_gather adds no dimension for the ranks, although a process group exists. If "
-                "torch.distributed.is_initialized() guards code that expects one, test trainer.world_size > 1 instead."
+                "code expects one under torch.distributed.is_initialized() or a DDPStrategy, test "
+                "trainer.world_size > 1 instead."
             )
             return tensor
         if (site := self._site_for(group)) is None:
