@@ -1,6 +1,6 @@
 """Strategies find the head and the order of layers by running the module, and read labels in any common form."""
 
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -175,9 +175,12 @@ LENGTHS = {
 
 @pytest.mark.parametrize("kind", [Net, Manual])
 @pytest.mark.parametrize("length", LENGTHS)
-def test_a_step_that_reads_the_length_of_the_fit(length, kind):
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_a_step_that_reads_the_length_of_the_fit(is_cached, length, kind):
+    length_of = cache(LENGTHS[length]) if is_cached else LENGTHS[length]
+
     def loss(net, h, y):
-        net.lengths.append(LENGTHS[length](net.trainer))
+        net.lengths.append(length_of(net.trainer))
         return main_loss(net, h, y)
 
     module = kind(loss=loss)

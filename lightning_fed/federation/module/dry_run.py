@@ -16,6 +16,7 @@ from lightning_fed.federation.data.training_data import WholeData, request_whole
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
 from lightning_fed.federation.plan.sources.state import stream_generators
 from lightning_fed.federation.steps.direct_calls import call_closure
+from lightning_fed.module_state.outside_state import OutsideState
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, restore_tensor, untracked
 from lightning_fed.second_pass import muted_loggers, transferred, unlogged
 
@@ -39,6 +40,7 @@ def dry_run(
     with Patches() as stack:
         stack.set(trainer, "callbacks", [*vars(trainer)["callbacks"]])
         stack.callback(snapshot.restore)
+        stack.callback(OutsideState(module, (), ()).clear_new_caches)  # which may hold a substitute's values
         for parameter in filter(is_writable, snapshot.parameters):  # the device may have no room for a second model
             data = untracked(parameter)
             stack.callback(restore_tensor, parameter, data, data.to("cpu", copy=True), parameter.requires_grad)
