@@ -31,7 +31,7 @@ class Counts(Net):
 
 
 def fit(devices, epochs, path, resumes):
-    data = ClientLoaders([DataLoader(TensorDataset(torch.ones(n, FEATURES), torch.ones(n, 1)), 4) for n in (12, 6)])
+    data = ClientLoaders([DataLoader(TensorDataset(torch.ones(n, FEATURES), torch.ones(n, 1)), 4) for n in (12, 3)])
     trainer = silent_trainer(FedAvgStrategy(), devices, max_epochs=epochs)
     trainer.fit(module := Counts(), data, ckpt_path=path if resumes else None)
     if not resumes:
@@ -40,6 +40,6 @@ def fit(devices, epochs, path, resumes):
 
 
 def test_it_resumes_on_as_many_ranks_and_on_fewer(tmp_path):
-    assert run_ranks(2, fit, 2, 2, path := str(tmp_path / "second.ckpt"), False) == [[36, 36, 4]] * 2
-    assert run_ranks(2, fit, 2, 3, path, True) == [[54, 54, 4]] * 2
-    assert fit(1, 3, path, True) == [54, 54, 4]
+    assert run_ranks(2, fit, 2, 2, path := str(tmp_path / "second.ckpt"), False) == [[30, 30, 4]] * 2
+    assert run_ranks(2, fit, 2, 3, path, True) == [[45, 45, 4]] * 2
+    assert fit(1, 3, path, True) == [45, 45, 4]

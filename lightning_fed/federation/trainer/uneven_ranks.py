@@ -64,12 +64,14 @@ def sync_metric(
 def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
     """Whether ranks would make different calls for these lists, and all hold tensors; a collective call."""
     is_plain = all(type(value) is list and all(map(torch.is_tensor, value)) for value in lists.values())
-    calls = [
-        min(len(value), 1) if metric._reductions[name] is dim_zero_cat else len(value)
-        for name, value in (lists.items() if is_plain else ())
-    ]
+    calls = [gathered_dimensions(value, metric._reductions[name]) for name, value in (lists.items() if is_plain else ())]
     answers = ranks.gather_plain(calls)
     return all(answers) and any(answer != calls for answer in answers)
+
+
+def gathered_dimensions(entries: list[torch.Tensor], reduction: Any) -> list[int]:
+    """The ``ndim`` of each tensor that torchmetrics sends; it concatenates several scalars, but not a single one."""
+    return [max(entries[0].ndim, 1)] if reduction is dim_zero_cat and len(entries) > 1 else [x.ndim for x in entries]
 
 
 def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None]) -> None:
