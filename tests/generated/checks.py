@@ -53,7 +53,7 @@ NOT_ALONE = (
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
-    *("draws_globally", "noisy_update"),
+    *("draws_globally", "noisy_update", "devices", "sites"),
 )
 # An average may cover only the untrained model of their first round.
 DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrategy
@@ -105,6 +105,12 @@ CHANGED_BY = {
     }
     | {"optimizer", "grokfast"},  # Lightning configures new optimizers
 }
+RESUMED_IN_MODE = {  # each with the check that covers its first fit
+    "resumed_ranks": "ranks",
+    "resumed_replicas": "ranks",
+    "resumed_shards": "sharded",
+    "resumed_sites": "sites",
+}
 # How often the search runs each check that needs another fit.
 SAMPLED = {
     "resume": 0.6,
@@ -125,6 +131,7 @@ SAMPLED = {
     "tolerant": 0.06,
     "tolerant_sites": 0.06,
     "masked": 0.04,
+    **dict.fromkeys(RESUMED_IN_MODE, 0.04),
 }
 
 
@@ -203,6 +210,7 @@ def checks_for(p, rng=None):
     applies["masked"] = applies["ranks"] and vars(strategy_class(p)).get("supports_secure_aggregation")
     if p.get("sampler") == "shared_generator":  # sites have no object in common
         applies["sites"] = applies["tolerant_sites"] = applies["masked"] = False
+    applies |= {name: applies["resume"] and applies[first] for name, first in RESUMED_IN_MODE.items()}
     if p.get("precision") == "bf16-true":  # where only exact comparisons tell anything
         applies = {name: applies[name] for name in ("runs", "schedule", "resume", "observers")}
         applies["observers"] = "averaging" not in p  # Lightning rounds its float32 average in each validation
@@ -217,12 +225,13 @@ class Trial(RankChecks):
     """The checks of one program, which share its fit. ``on_two_ranks`` fits a program there."""
 
     def __init__(self, p, names, on_two_ranks):
-        self.p, self.names, self.on_two_ranks = p, names, on_two_ranks
+        self.p, self.names, self.fit, self.on_two_ranks = p, names, fit, on_two_ranks
 
     @cached_property
     def run(self):
         try:
-            return fit(self.p, saves=bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER)
+            saves = bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER
+            return self.fit(self.p, saves=saves)
         except Crashed as crash:
             controls = self.p, without(self.p, *VALIDATION)  # plain Lightning rejects an interval beyond the epoch
             if crash.args[0] in map(self.crash_of_plain_fit, controls):
@@ -314,7 +323,7 @@ class Trial(RankChecks):
         if p.get("save") in SHORTER:
             limit = {"max_steps": p["max_steps"] - 2} if "max_steps" in p else {"max_epochs": max_epochs(p) - 1}
             how = {"then": save_after_fit} if p["save"] == "after_fit" else {"saves": True}
-            saved = fit(p | limit, **how).saved
+            saved = self.fit(p | limit, **how).saved
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
             if merges_at_end(p) and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
@@ -329,13 +338,14 @@ class Trial(RankChecks):
         if saved.was_stopping:
             raise Skipped("Lightning does not save a request to stop that waits for min_steps or min_epochs")
         try:
-            resumed = fit(p, resume=saved.path)
+            resumed = self.fit(p, resume=saved.path)
             if any("so this one step is inexact" in text for text in resumed.warnings):
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
             if has_fine_tuned and any(text.startswith("Fine-tuning also") for text in resumed.warnings):
                 raise Skipped("it has warned that the shorter fit's final fine-tuning has changed the module's state")
-            if {"privacy", "sample_privacy"} & {*p} and any("with the next epoch" in text for text in resumed.warnings):
-                raise Skipped("it has warned that the shorter fit has released the aggregate of an unfinished round")
+            cannot_go_back = {"privacy", "sample_privacy", "sites", "shard_client"} & {*p}
+            if cannot_go_back and any("with the next epoch" in text for text in resumed.warnings):
+                raise Skipped("it has warned that the shorter fit has ended an unfinished epoch for good")
             if any("what on_save_checkpoint has added" in text for text in resumed.warnings):
                 raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
             with unless_warned(resumed, *of_lost_values(p), *["Fine-tuning counts"] * has_fine_tuned):

@@ -1,5 +1,7 @@
 """The promises that are checked on several ranks."""
 
+from contextlib import contextmanager
+
 from tests.generated.comparisons import (
     LATE_SCHEDULER,
     LOST_VALUES,
@@ -25,6 +27,7 @@ OF_SIMULATION += ("An epoch hook gives all clients the same",)
 UNEQUAL_WRITES = "A hook or a validation step has written different"
 GUESSED_STEPS = "training_step takes a varying number"
 OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES, GUESSED_STEPS
+UNEQUAL_REPLICAS = "The ranks of a client have different learning rates"
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
@@ -32,6 +35,18 @@ OF_FAULT_TOLERANCE = (
     GUESSED_STEPS,
     "epoch ",  # that has ended within a round
 )
+
+
+@contextmanager
+def unless_sharding_explains():
+    try:
+        yield
+    except Refused as refusal:
+        raise Skipped("sharding refuses it", *refusal.args) from refusal
+    except Crashed as crash:
+        if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
+            raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
+        raise
 
 
 class RankChecks:
@@ -44,7 +59,7 @@ class RankChecks:
             raise Skipped("no checkpoint from which the fit goes on")
         self.skip_if_warned_of_clock()
         try:
-            run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
+            run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, resume=saved.path)
         except Refused as refusal:
             raise Skipped("two ranks refuse it") from refusal
         except Crashed as crash:
@@ -55,6 +70,30 @@ class RankChecks:
         self.skip_if_warned_of_ranks(run)
         with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES, *of_reloads(self.p)):
             compare_weights(run, self.run.weights, 1e-6)
+
+    def resume_on_two_ranks(self, p):
+        """The check ``resume`` holds there too."""
+        trial = type(self)(p | {"devices": 2}, ["resume"], self.on_two_ranks)
+        trial.fit = self.on_two_ranks
+        try:
+            whole = trial.run
+        except Refused as refusal:
+            raise Skipped("two ranks refuse it", *refusal.args) from refusal
+        with unless_warned(whole, *of_unequal_steps(p), UNEQUAL_WEIGHTS, UNEQUAL_REPLICAS):
+            trial.resume()
+
+    def resumed_ranks(self):
+        self.resume_on_two_ranks(self.without_side_effects)
+
+    def resumed_replicas(self):
+        self.resume_on_two_ranks(self.without_side_effects | {"ranks_per_client": 2})
+
+    def resumed_shards(self):
+        with unless_sharding_explains():
+            self.resume_on_two_ranks(self.without_side_effects | {"ranks_per_client": 2, "shard_client": True})
+
+    def resumed_sites(self):
+        self.resume_on_two_ranks(self.at_sites | {"sites": True})
 
     def skip_if_warned_of_ranks(self, run):
         if "stops_itself" in self.p and any("while a site is idle" in text for text in run.warnings):
@@ -91,26 +130,26 @@ class RankChecks:
     def sharded(self):
         """Two ranks that each hold half of a client's parameters equal two that hold all."""
         p = self.without_side_effects | {"devices": 2, "ranks_per_client": 2}
-        try:
+        with unless_sharding_explains():
             run = self.on_two_ranks(p | {"shard_client": True})
-        except Refused as refusal:
-            raise Skipped("sharding refuses it", *refusal.args) from refusal
-        except Crashed as crash:
-            if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
-                raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
-            raise
         whole = self.on_two_ranks(p)
         expected = *OF_SHARDS, *["A step looks up a gathered"] * ("reads_moments" in p)
-        expected += ("The ranks of a client have different learning rates",) * ("rate_by_loss" in p)
+        expected += (UNEQUAL_REPLICAS,) * ("rate_by_loss" in p)
         with unless_warned(run, *expected), unless_warned(whole, "on_after_backward sees"):
             self.same_as(whole, run, 1e-6)
 
-    def sites(self):
-        """Two sites with their own data equal their simulation."""
+    @property
+    def at_sites(self):
+        """The program as two sites can run it."""
         p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs", "pruning")
         p |= {"clients": 2, "data": "loaders"}
         if p.get("argument") == ["personal_head", True]:  # no site has the mean of the heads
             p |= {"evaluate": "personal", "client_validation": True}
+        return p
+
+    def sites(self):
+        """Two sites with their own data equal their simulation."""
+        p = self.at_sites
         try:
             simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})
         except Refused as refusal:

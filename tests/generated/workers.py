@@ -20,12 +20,12 @@ from lightning.pytorch.trainer.connectors.logger_connector.result import _Result
 from lightning.pytorch.utilities import rank_zero_only
 
 from lightning_fed.isolation.sandbox import keep_autograd_forkable
-from tests.generated.checks import Trial
+from tests.generated.checks import RESUMED_IN_MODE, Trial
 from tests.generated.fits import fit
 from tests.generated.verdicts import Outcome, Verdict
 
 DEADLINE = 180  # seconds for one program
-ON_TWO_RANKS = "ranks", "replicas", "moved", "sharded", "sites"
+ON_TWO_RANKS = "ranks", "replicas", "moved", "sharded", "sites", *RESUMED_IN_MODE
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # checkpoints wait for the disk
 
 
@@ -137,17 +137,17 @@ class SecondRank:
     @staticmethod
     def serve(pipe):
         while True:
-            p, port, folder, resume = pipe.recv()
+            p, port, folder, options = pipe.recv()
             os.chdir(folder)
-            run, error = fit_as_rank(1, p, port, folder, resume)
+            run, error = fit_as_rank(1, p, port, folder, options)
             pipe.send((run.warnings if run and "sites" in p else [], error))  # each site gets its own warnings
 
-    def fit(self, p, resume=None):
+    def fit(self, p, **options):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         folder = Path(tempfile.mkdtemp(dir=".")).resolve()
-        self.pipe.send((p, port, folder, resume))
-        run, error = fit_as_rank(0, p, port, folder, resume)
+        self.pipe.send((p, port, folder, options))
+        run, error = fit_as_rank(0, p, port, folder, options)
         warnings_of_site, other_error = self.pipe.recv()
         errors = [each for each in (error, other_error) if each is not None]
         if errors:  # if one rank fails, the other only loses its connection
@@ -156,12 +156,12 @@ class SecondRank:
         return run
 
 
-def fit_as_rank(rank, p, port, folder, resume):
+def fit_as_rank(rank, p, port, folder, options):
     """The record and the error, one of which is None."""
     run = error = None
     with as_rank(rank, port):
         try:
-            run = fit(p, records=False, folder=folder, resume=resume)
+            run = fit(p, records=False, folder=folder, **options)
         except Outcome as outcome:
             traceback.print_exception(outcome)
             error = type(outcome)(*outcome.args)
