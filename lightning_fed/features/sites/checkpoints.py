@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import copy
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,11 @@ from lightning_fed.features.sites.changes.matching import SITES_KEY, roster_name
 from lightning_fed.features.sites.changes.resizing import adapt_trainer
 from lightning_fed.features.sites.changes.scores import forget_scores
 from lightning_fed.features.sites.changes.site_changes import SiteChanges, may_change_sites, shared_tensors
+from lightning_fed.features.sites.common_folder import SITE_ENTRIES, differing_entries, put_entries
 from lightning_fed.federation.checkpoints.client_models import ClientModels
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.checkpoints.saving import CheckpointWriter, Files
+from lightning_fed.federation.checkpoints.saving import KEY, CheckpointWriter, Files, block_name
+from lightning_fed.federation.checkpoints.single_file import is_missing
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.trainer.checkpointing import Checkpointing, Saving
 
@@ -52,17 +55,26 @@ class SiteCheckpointing(Checkpointing):
         has_clients = fitting or is_named or federation.policy.evaluate != "consensus"
         client = self.sites.identify(resume, checkpoint) if has_clients else federation.exchange.clients.start
         resume.is_of_another_site = resume.header["blocks"][0][0] != client
-        if resume.is_of_another_site and client is not None:
+        if not resume.is_of_another_site or client is None or resume.restarts_clients:
+            return
+        stop = dict(resume.header["blocks"]).get(client)
+        if resume.header.get(SITE_ENTRIES) and stop and not is_missing(resume.directory):
+            self._take_entries(checkpoint, resume, block_name(client, stop))
+        elif federation.policy.own_parameters or federation.policy.float_buffers == "local":
             self._take_personal_values(trainer.lightning_module, checkpoint, resume, client)
+
+    def _take_entries(self, checkpoint: dict[str, Any], resume: FederationCheckpoint, file: str) -> None:
+        entries = resume.load(file)[SITE_ENTRIES]
+        put_entries(checkpoint, copy.deepcopy(entries))
+        models = {"state_dict": dict(resume.weights), "current_model_state": dict(resume.unaveraged)}
+        put_entries(models, copy.deepcopy(entries))
+        resume.weights, resume.unaveraged = models.values()
 
     def _take_personal_values(
         self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint, client: int
     ) -> None:
-        """Replace the personalized parameters and local buffers of the site that wrote a file with this site's."""
-        federation, policy = self.federation, self.federation.policy
-        if resume.restarts_clients or not (policy.own_parameters or policy.float_buffers == "local"):
-            return
-        common = shared_tensors(module, federation)
+        """Take the personalized parameters and local buffers from the site's row, if the file has no site entries."""
+        common = shared_tensors(module, self.federation)
         models = ClientModels(resume.path, personal=False, weights_only=resume.weights_only)
         personal = {name: value for name, value in models.get(client, {}).items() if name not in common}
         checkpoint["state_dict"].update(personal)
@@ -80,6 +92,23 @@ class SiteCheckpointing(Checkpointing):
 
 
 class SiteWriter(CheckpointWriter):
+    _entries: Sequence[Any] | None = None  # see `common_folder.py`
+
+    def write(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        federation, ranks = self.federation, self.federation.ranks
+        may_share = ranks.are_sites and not ranks.is_elastic and federation.sharding.size == 1
+        if may_share and self.disk.count < federation.layout.num_hosts:
+            self._entries = differing_entries(checkpoint, ranks, self.disk.writer)
+        super().write(checkpoint, *args, **kwargs)
+
+    def _contents(self, checkpoint: dict[str, Any]) -> Files:
+        contents = super()._contents(checkpoint)
+        if self._entries is not None:
+            checkpoint[KEY][SITE_ENTRIES] = True
+            for block in () if self.disk.is_writer else contents.values():
+                block[SITE_ENTRIES] = self._entries
+        return contents
+
     def _write_by_plugin(self, checkpoint: dict[str, Any], further: Files) -> None:
         federation, disk = self.federation, self.disk
         if federation.policy.secure_aggregation and disk.count < federation.layout.num_hosts:
