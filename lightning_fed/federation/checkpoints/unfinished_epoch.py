@@ -28,7 +28,8 @@ def finish_epoch(values: RunningValues) -> None:
     trainer, fit_loop, epoch_loop = module.trainer, module.trainer.fit_loop, module.trainer.fit_loop.epoch_loop
     trainer._logger_connector._callback_metrics.update(values.published)
     if fit_loop.restarted_on_epoch_end or fit_loop.resumed_on_epoch_end:
-        if trainer.ckpt_path is not None:  # else an earlier fit has loaded it, and had nothing left to train
+        is_loaded_now = trainer.ckpt_path is not None  # else by an earlier fit, which had nothing left to train
+        if is_loaded_now and epoch_loop._num_ready_batches_reached():  # as in Lightning, not after a stopped epoch
             epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
         if fit_loop.restarted_on_epoch_end and trainer.max_steps != -1 and epoch_loop.batch_progress.is_last_batch:
             fit_loop.epoch_progress.increment_completed()  # under max_steps Lightning would continue this epoch
