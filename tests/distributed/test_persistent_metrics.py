@@ -43,3 +43,8 @@ def test_it_resumes_on_as_many_ranks_and_on_fewer(tmp_path):
     assert run_ranks(2, fit, 2, 2, path := str(tmp_path / "second.ckpt"), False) == [[30, 30, 4]] * 2
     assert run_ranks(2, fit, 2, 3, path, True) == [[45, 45, 4]] * 2
     assert fit(1, 3, path, True) == [45, 45, 4]
+
+
+def test_an_added_rank_does_not_count_the_saved_total_again(tmp_path):
+    assert fit(1, 2, path := str(tmp_path / "second.ckpt"), False) == [30, 30, 4]
+    assert run_ranks(2, fit, 2, 3, path, True) == [[45, 45, 4]] * 2

@@ -795,6 +795,23 @@ PROGRAMS = {
         for check in ("replicas", "sharded")
     },
     "clipping by value without gradients": ("runs", {"strategy": "fedetf", "clip": "value", "drops_gradients": True}),
+    **{
+        f"{check} with {key}": (check, {"strategy": "fedavg", **options})
+        for check, key, options in [
+            ("resumed_replicas", "a queue", {"queue": True, "seen_classes": True}),
+            ("resumed_replicas", "their own statistics", {"evaluate": "both", "batchnorm": True, "metrics": True}),
+            ("resumed_replicas", "a stopped fit", {"queue": True, "max_steps": 6, "save": "shorter_fit"}),
+            (
+                "resumed_sites",
+                "an idle site's average",
+                {"cohort_size": 1, "averaged_model": True, "constraint": "mask"},
+            ),
+            ("resumed_sites", "an average", {"drop_last": True, "save": "step", "save_at": 4, "averaged_model": True}),
+            ("resumed_replicas", "MoDeST's buffers", {"strategy": "modest", "observes_range": True}),
+            ("resumed_replicas", "a server's stale buffers", {"strategy": "fedbuff", "queue": True}),
+            ("resumed_sites", "their own rates", {"reads_rate": True, "rate_by_loss": True}),
+        ]
+    },
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),
     "the same under pairwise gossip": ("runs", {"strategy": "ad-psgd", "causal_mask": True}),
@@ -1221,3 +1238,10 @@ def test_a_hook_that_reads_the_rate_before_fine_tuning_gets_a_warning(omitted, i
 def test_a_layer_that_is_unfrozen_after_pruning_keeps_its_channels_and_warns(in_tmp_path):
     p = {"strategy": "heterofl", "encoder": "unfrozen_later", "pruning": "masks", "argument": ["dynamic", True]}
     assert any("keep all their channels. Pruning has renamed" in text for text in fit(p).warnings)
+
+
+@pytest.mark.integration
+def test_sites_resume_a_stopped_epoch_that_has_no_score_for_the_scheduler(worker):
+    p = {"strategy": "hyperfl", "scheduler": "plateau", "max_steps": 5, "save": "shorter_fit"}
+    verdict = worker.check(p, ["resumed_sites"])["resumed_sites"]
+    assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.compression import Layer
+from lightning_fed.federation.checkpoints.replica_values import as_replica
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, refusing_by_name
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, norm_layers
 from lightning_fed.federation.clients.applied_rates import AppliedRates
@@ -114,11 +115,8 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     own_state = federation.state.of_clients()
     without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
     for start, stop, content in blocks(saved, federation):
-        if saved.resumes_fit and start in exchange.clients and content["running"] is not None:
-            saved.logged.append(copy.deepcopy(content["running"]))
-        for path, entries in content.get("results", {}).items() if saved.resumes_fit else ():  # one rank takes all
-            is_mine = entries is None or start in exchange.clients
-            saved.results.append((path, copy.deepcopy(entries) if is_mine else [[], host_mask([])]))
+        if saved.resumes_fit:
+            take_running_values(saved, federation, start, content)
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
@@ -145,6 +143,21 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
         federation.sources.restore(saved.positions)
     federation.state.hold(stores=False)
     federation.consensus.invalidate()
+
+
+def take_running_values(
+    saved: FederationCheckpoint, federation: Federation, start: int, content: dict[str, Any]
+) -> None:
+    """Give the logs and outputs of each saved rank in a file to one rank."""
+    layout, parts = federation.layout, (content["running"] or {}).get("replicas", [content])
+    replica = layout.replica_of_rank(federation.ranks.global_rank)
+    count = len(layout.ranks_of(federation.exchange.host))
+    for number, part in enumerate(parts):
+        is_mine = start in federation.exchange.clients and number % count == replica
+        if is_mine:
+            saved.logged.append(copy.deepcopy(part["running"] or {}))
+        for path, entries in part.get("results", {}).items():
+            saved.results.append((path, copy.deepcopy(entries) if is_mine or entries is None else [[], host_mask([])]))
 
 
 @refusing_by_name
@@ -298,7 +311,9 @@ def blocks(saved: FederationCheckpoint, federation: Federation) -> Iterator[tupl
     mine, exchange = federation.exchange.clients, federation.exchange
     for start, stop in () if saved.restarts_clients else saved.header["blocks"]:
         if exchange.balances_cohorts or range(max(start, mine.start), min(stop, mine.stop)):
-            yield start, stop, saved.load(block_name(start, stop))
+            content = saved.load(block_name(start, stop))
+            has_replicas = "replicas" in (content.get("running") or {})
+            yield start, stop, as_replica(federation, content) if has_replicas else content
 
 
 def copy_rows(saved: Tensor, matrix: Tensor, rows: Mapping[int, int]) -> None:

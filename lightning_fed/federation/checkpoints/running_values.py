@@ -103,11 +103,7 @@ class RunningValues:
 
     def resume(self, saved: list[dict[str, Any]]) -> None:
         """Keep what some ranks of an interrupted run have saved, until :meth:`take`."""
-        self._of_interrupted_run += [each for each in saved if PERSISTENT not in each]
-        if of_ranks := [each[PERSISTENT] for each in saved if PERSISTENT in each]:
-            from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
-
-            restore_persistent(self.module, of_ranks)
+        self._of_interrupted_run += [each for each in saved if "logs" in each]
 
     def take(self) -> None:
         """Go on with what an interrupted run has saved of the epoch, if that has not happened yet.

@@ -60,6 +60,7 @@ from lightning_fed.federation.checkpoints.single_file import STATELESS, stateles
 from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 
 PREVIOUS = ".previous"
@@ -95,7 +96,7 @@ class CheckpointWriter:
         checkpoint: dict[str, Any],
         settings: Mapping[str, Any],
         depth: int,
-        add_last_step: Callable[[dict[str, Any], Disk], Files] | None,
+        add_last_step: Callable[[dict[str, Any], Disk, Ranks], Files] | None,
     ) -> None:
         """A collective call.
 
@@ -116,7 +117,9 @@ class CheckpointWriter:
         self.path = self._path_of_writer()
         token, has_last_step = self._prepare(add_last_step is not None)
         checkpoint[KEY] = versioned(header_of(self.federation, settings, self.disk))
-        further = add_last_step(checkpoint, self.disk) if add_last_step is not None and has_last_step else {}
+        ranks = self.federation.ranks
+        further = add_last_step(checkpoint, self.disk, ranks) if add_last_step is not None and has_last_step else {}
+        self.running = self.running if ranks.replicas is None else self.running.gathered(ranks)
         if isinstance(self.io, DurableCheckpointIO):
             self.io.check_options(self.storage_options)
             self._write_with_directory(checkpoint, further, depth, token)
@@ -350,12 +353,21 @@ def further_names(module: nn.Module) -> dict[str, str]:
     return {name: known for name, tensor in named if (known := first.setdefault(id(tensor), name)) != name}
 
 
+def running_of(federation: Federation, running: dict[str, Any] | None) -> Any:
+    """What this rank has logged, in the form in which the replicas of a client gather it."""
+    if federation.ranks.replicas is None:
+        return running
+    from lightning_fed.federation.checkpoints.replica_values import ReplicaValues
+
+    return ReplicaValues.of(federation, running)
+
+
 def contents_of(
     federation: Federation, running: Any, weights: Mapping[str, Any], disk: Disk
 ) -> dict[str, dict[str, Any]]:
     """What this rank writes, by the names of the files; ``weights`` is the ``state_dict`` of the ordinary file."""
     bank, contents = federation.bank, {}
-    own_state = federation.state.of_clients()
+    own_state, is_within_epoch = federation.state.of_clients(), isinstance(running, dict) and "logs" in running
     if disk.writes_clients:
         clients, sources = federation.exchange.clients, federation.sources
         kept = sorted({*clients, *bank.present, *bank.own.clients})
@@ -366,7 +378,7 @@ def contents_of(
             "own": {name: on_host(matrix) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             **({"initial": initial} if (initial := bank.own.initial_values()) else {}),
-            **({"results": results} if running and (results := bank.own.saved_results()) else {}),
+            **({"results": results} if is_within_epoch and (results := bank.own.saved_results()) else {}),
             "running": running,
             **({"steps_taken": taken} if (taken := federation.position.steps_taken) else {}),
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),

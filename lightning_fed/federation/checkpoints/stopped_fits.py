@@ -28,10 +28,12 @@ from lightning_fed.federation.checkpoints.saving import (
     contents_of,
     header_of,
     last_step_name,
+    running_of,
 )
 from lightning_fed.federation.checkpoints.single_file import is_private
 from lightning_fed.federation.checkpoints.weights_checksum import weights_checksum
 from lightning_fed.federation.clients.values import equal
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 
@@ -61,15 +63,18 @@ class LastStep:
         """Whether weights were changed after the fit. They are newer than this step, unlike what its hooks wrote."""
         return self.final_weights is not None and self.final_weights != module_checksum(module)
 
-    def add_to(self, checkpoint: dict[str, Any], disk: Disk) -> dict[str, dict[str, Any]]:
-        """Put the entries into a checkpoint, and return the further files that this rank writes."""
+    def add_to(self, checkpoint: dict[str, Any], disk: Disk, ranks: Ranks) -> dict[str, dict[str, Any]]:
+        """Put the entries into a checkpoint, and return the further files that this rank writes; collective."""
         entries = {key: value for key, value in self.entries.items() if key == "epoch" or checkpoint.get(key)}
         frozen = self.entries["state_dict"]
         final = checkpoint.get("current_model_state", checkpoint.get("state_dict")) or {}  # the former with an average
         entries["state_dict"] = {key: old for key, old in frozen.items() if not equal(old, final.get(key, old).cpu())}
         checkpoint[KEY][LAST_STEP] = {"entries": entries, "header": self.header, "was_aggregated": self.was_aggregated}
-        names = [name for name in self.files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
-        return {last_step_name(name): self.files[name] for name in names}
+        files = dict(self.files)
+        for name in files.keys() - {ALGORITHM} if ranks.replicas is not None else ():
+            files[name] = files[name] | {"running": files[name]["running"].gathered(ranks)}
+        names = [name for name in files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
+        return {last_step_name(name): files[name] for name in names}
 
 
 def module_checksum(module: nn.Module) -> int:
@@ -104,11 +109,12 @@ def copy_last_step(
         bank.put_away()
         with suppress(Exception):
             header: dict[str, Any] = {"epoch_start": federation.epoch_start, "written": []}
-            files = {block_name(clients.start, clients.stop): {"running": running.saved()}, ALGORITHM: {}}
+            logged = running_of(federation, running.saved())
+            files = {block_name(clients.start, clients.stop): {"running": logged}, ALGORITHM: {}}
             if will_aggregate:
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
-                files = contents_of(federation, running.saved(), {}, disk)
+                files = contents_of(federation, logged, {}, disk)
             header["replaced_buffers"] = bank.replaced_buffers()  # the epoch's hooks may replace more
             replaced = bank.replaced_buffers(or_resized=False)  # on_load_checkpoint may expect the final size
             buffers = {key: each.to("cpu", copy=True) for key, each in bank.module.named_buffers() if key in replaced}

@@ -521,4 +521,5 @@ class ClientBank:
     def load_own_values(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
         """The same without what only training needs."""
         for client, own in zip(rows, parts_of(state["own"], rows.values())):
+            own |= state.get("of replica", {}).get(client, {})
             self.own.load_state_of(client, own, state.get("own_on_host", {}), self.placement.compute)

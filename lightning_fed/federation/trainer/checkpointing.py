@@ -26,6 +26,7 @@ from lightning_fed.federation.checkpoints.saving import (
     CheckpointWriter,
     remove_checkpoint,
     remove_replaced,
+    running_of,
 )
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.stopped_fits import (
@@ -190,7 +191,7 @@ class Checkpointing:
         data = self._data.settings(federation.sampler.work, federation.sampler.rounds_per_epoch)
         settings = {**strategy.fixed_settings, **data, **optimizer_names(module.trainer.optimizers)}
         kind = federation.class_for(CheckpointWriter)
-        writer = kind(federation, io, path, disk, self.fit.running.saved(), storage_options)
+        writer = kind(federation, io, path, disk, running_of(federation, self.fit.running.saved()), storage_options)
         self._add_entries(checkpoint, module)
         last_step = self._last_step
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
@@ -309,6 +310,7 @@ class Checkpointing:
         self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
+            from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
             from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 
             restore_training(self.resume, self.federation.bank, keeps_states)
@@ -316,6 +318,7 @@ class Checkpointing:
             self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
             self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
             self.fit.running.resume(self.resume.logged)
+            restore_persistent(self.resume, self.federation)
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
