@@ -256,6 +256,17 @@ class FederationCheckpoint:
         require_equal(implied | self.header["settings"], settings, str(self.path))
         require_directory(self.directory, self.path, self.header)
 
+    def warn_of_missing_clients(self, federation: Federation) -> None:
+        """A fault-tolerant leader saves only its own clients; other sites have theirs."""
+        missing = federation.num_clients - sum(stop - start for start, stop in self.header["blocks"])
+        has_state = federation.algorithm.keeps_rows or federation.policy.optimizer_state == "keep"
+        if missing > 0 and has_state and "hosts" not in self.header and federation.policy.data != "own":
+            rank_zero_warn(
+                f"{str(self.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which "
+                "resume from the consensus model with new optimizers. To save all clients, use "
+                "on_peer_loss='raise' or data='own'."
+            )
+
     def columns(self) -> dict[str, Any]:
         """The arguments that give a ``ClientBank`` the saved columns. Optimizers need the module's order to match."""
         layers = self.header["layers"]

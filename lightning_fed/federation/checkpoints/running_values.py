@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
-from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, extend_trackers, named_metrics, state_of
+from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, named_metrics, state_of
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.rounds.metric_states import COUNTS, has_states
 
@@ -125,6 +125,8 @@ class RunningValues:
         self._waiting = [(name, state) for name, state in self._waiting if name not in metrics]
 
     def _add(self, values: dict[str, Any]) -> None:
+        from lightning_fed.federation.checkpoints.resumed_trackers import extend_trackers
+
         self.logs.resumed_step = {name: LogEntry.from_plain(plain) for name, plain in values["step"].items()}
         entries = self.logs.entries
         for name, plain in values["logs"].items():

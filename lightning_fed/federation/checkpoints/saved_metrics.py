@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
-from itertools import product
 from typing import Any
 
 from torch import Tensor, nn
-from torchmetrics import Metric, MetricCollection, MetricTracker
+from torchmetrics import Metric, MetricCollection
 
 from lightning_fed.federation.clients.held_values import held_parts
 from lightning_fed.federation.clients.placement import moved
@@ -26,14 +23,6 @@ def named_metrics(module: nn.Module) -> list[tuple[str, Metric]]:
     nested = walk(roots, lambda path, part: ((f"{path}.{k}", x) for k, x in getattr(part, "_modules", {}).items()))
     named = [*module.named_modules(), *((name, part) for name, part in nested if has_only_tensors(part))]
     return [*{id(part): (name, part) for name, part in reversed(named) if isinstance(part, Metric)}.values()]
-
-
-def extend_trackers(module: nn.Module, names: Iterable[str]) -> None:
-    """Give each ``MetricTracker`` the epochs of these saved metrics. Else its first epoch would be the current one."""
-    trackers = {path: part for path, part in module.named_modules() if isinstance(part, MetricTracker)}
-    for name, (path, tracker) in product(names, trackers.items()):
-        while (found := re.match(rf"{re.escape(path)}\.(\d+)", name)) and len(tracker) <= int(found[1]):
-            tracker.increment()
 
 
 def has_only_tensors(part: Any) -> bool:

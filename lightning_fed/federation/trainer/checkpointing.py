@@ -320,19 +320,8 @@ class Checkpointing:
             self.fit.running.resume(self.resume.logged)
             restore_persistent(self.resume, self.federation)
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
-            self._warn_of_missing_clients(self.resume)
+            self.resume.warn_of_missing_clients(self.federation)
             self.resume = None
-
-    def _warn_of_missing_clients(self, resume: FederationCheckpoint) -> None:
-        """A fault-tolerant leader saves only its own clients."""
-        missing = self.federation.num_clients - sum(stop - start for start, stop in resume.header["blocks"])
-        has_state = self.federation.algorithm.keeps_rows or self.federation.policy.optimizer_state == "keep"
-        if missing > 0 and has_state and "hosts" not in resume.header:
-            rank_zero_warn(
-                f"{str(resume.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which "
-                "resume from the consensus model with new optimizers. To save all clients, use "
-                "on_peer_loss='raise' or data='own'."
-            )
 
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
         """Delete a checkpoint, on the rank that has written it."""
