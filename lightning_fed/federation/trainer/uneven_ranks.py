@@ -64,7 +64,7 @@ def sync_metric(
 def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
     """Whether ranks would make different calls for these lists, and all hold tensors; a collective call."""
     is_plain = all(type(value) is list and all(map(torch.is_tensor, value)) for value in lists.values())
-    calls = [gathered_dimensions(value, metric._reductions[name]) for name, value in (lists.items() if is_plain else ())]
+    calls = [gathered_dimensions(lists[name], metric._reductions[name]) for name in (lists if is_plain else ())]
     answers = ranks.gather_plain(calls)
     return all(answers) and any(answer != calls for answer in answers)
 
