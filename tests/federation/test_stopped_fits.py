@@ -109,3 +109,25 @@ def test_the_file_alone_says_that_it_is_not_exact(tmp_path):
     shutil.rmtree(next(tmp_path.glob("*.federation-*")))
     with pytest.warns(UserWarning, match="differs from an uninterrupted fit"):
         assert fit("fedavg", path).strategy.round == 3
+
+
+class Collects(FastClassifier):
+    def __init__(self):
+        super().__init__()
+        self.outputs, self.totals = [], []
+
+    def training_step(self, batch, batch_idx):
+        self.outputs.append(batch_idx)
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        self.totals.append(sorted(self.outputs))
+        self.outputs.clear()
+
+
+def test_a_stop_between_two_rounds_keeps_the_outputs_that_the_epoch_hook_has_cleared(tmp_path):
+    stopped, resumed = (silent_trainer(KINDS["fedavg"](seed=0), max_steps=steps) for steps in (2, 4))
+    stopped.fit(Collects(), loaders(clients(3))[0])
+    stopped.save_checkpoint(tmp_path / "stopped.ckpt")
+    resumed.fit(module := Collects(), loaders(clients(3))[0], ckpt_path=tmp_path / "stopped.ckpt")
+    assert module.totals == [[0, 0, 1, 1, 2, 2, 3, 3]]

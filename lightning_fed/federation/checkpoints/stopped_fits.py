@@ -49,7 +49,7 @@ class LastStep:
             ``callbacks`` has only ``EarlyStopping``, and is absent unless validation scores steer training.
         header: entries of the federation header.
         files: entries of this rank's files, by name.
-        was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
+        was_aggregated: whether the round was aggregated afterwards; otherwise the clients' models are the final ones.
         final_weights: the checksum of the module when the fit had ended; None until then.
     """
 
@@ -111,7 +111,7 @@ def copy_last_step(
             header: dict[str, Any] = {"epoch_start": federation.epoch_start, "written": []}
             logged = running_of(federation, running.saved())
             files = {block_name(clients.start, clients.stop): {"running": logged}, ALGORITHM: {}}
-            if will_aggregate:
+            if will_aggregate or bank.own.places:  # which the epoch's hooks may reset
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
                 files = contents_of(federation, logged, {}, disk)
