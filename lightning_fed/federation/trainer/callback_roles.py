@@ -160,6 +160,10 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
 
             has_peers, sums = len(federation.exchange.clients) > 1, is_in_use("on_train_epoch_end", callback, Callback)
             watch_outputs(callback, lambda: len(federation.position.joint_batch.parts), has_peers, sums, fit.patches)
+        if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
+            from lightning_fed.federation.steps.recorded_values import RecordedValues
+
+            RecordedValues(callback, federation, fit.patches)
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)
