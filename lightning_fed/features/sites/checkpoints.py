@@ -95,7 +95,7 @@ class SiteWriter(CheckpointWriter):
         federation, ranks = self.federation, self.federation.ranks
         may_share = ranks.are_sites and not ranks.is_elastic and federation.sharding.size == 1
         if may_share and self.disk.count < federation.layout.num_hosts:
-            self._entries = differing_entries(checkpoint, ranks, self.disk.writer)
+            self._entries = differing_entries(checkpoint, ranks, self.disk)
         super().write(checkpoint, *args, **kwargs)
 
     def _contents(self, checkpoint: dict[str, Any]) -> Files:

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+from lightning_fed.features.sites.changes.matching import SITES_KEY
+from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.manifest import KEY
 from lightning_fed.federation.clients.stacked_states import is_plain_tensor
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
@@ -31,17 +33,17 @@ def entries_of(checkpoint: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
                     yield key, name, each
         elif key == "optimizer_states":
             yield from ((key, index, state[GROUPS]) for index, state in enumerate(value) if GROUPS in state)
-        elif key not in (KEY, "loops"):
+        elif key not in (KEY, SITES_KEY, "loops"):
             yield key, None, value
 
 
-def differing_entries(checkpoint: dict[str, Any], ranks: Ranks, writer: int) -> Entries:
+def differing_entries(checkpoint: dict[str, Any], ranks: Ranks, disk: Disk) -> Entries:
     """Copies of the tensors and plain values that this rank has otherwise than the writer; collective."""
     entries, digests = {f"{key} {name}": (key, name, value) for key, name, value in entries_of(checkpoint)}, {}
-    for path, (_, _, value) in entries.items():
+    for path, (_, _, value) in entries.items() if disk.writes_clients and len(disk.hosts) > 1 else ():
         with suppress(Exception):  # saving then reports what cannot be pickled
             digests[path] = digest_of(value) if is_plain_tensor(value) else hashlib.sha256(encode(value)).hexdigest()
-    of_writer, differing = ranks.gather_plain(digests)[writer], []
+    of_writer, differing = ranks.gather_plain(digests if disk.is_writer else {})[disk.writer], []
     for key, name, value in (entries[path] for path in digests if digests[path] != of_writer.get(path)):
         with suppress(Exception):  # client files are read without unpickling objects
             differing.append((key, name, decode(encode(value.clone() if is_plain_tensor(value) else value))))
