@@ -211,6 +211,7 @@ def checks_for(p, rng=None):
     if p.get("sampler") == "shared_generator":  # sites have no object in common
         applies["sites"] = applies["tolerant_sites"] = applies["masked"] = False
     applies |= {name: applies["resume"] and applies[first] for name, first in RESUMED_IN_MODE.items()}
+    applies["resumed_replicas"] &= "skips" not in p  # as under DDP, one replica cannot skip a step
     if p.get("precision") == "bf16-true":  # where only exact comparisons tell anything
         applies = {name: applies[name] for name in ("runs", "schedule", "resume", "observers")}
         applies["observers"] = "averaging" not in p  # Lightning rounds its float32 average in each validation
