@@ -80,6 +80,9 @@ class SiteCheckpointing(Checkpointing):
         checkpoint["state_dict"].update(personal)
         resume.weights = resume.weights and resume.weights | personal
 
+    def _warn_of_missing_clients(self, resume: FederationCheckpoint) -> None:
+        """The other sites have theirs."""
+
     def end_resuming(self, trainer: Trainer) -> None:
         super().end_resuming(trainer)
         if self.federation.position.is_resized:

@@ -15,7 +15,8 @@ from lightning_fed.federation.federation import Federation
 def restore_persistent(saved: FederationCheckpoint, federation: Federation) -> None:
     """Merge the parts of the saved ranks whose place this one takes; an added rank takes none."""
     of_ranks, ranks = [each[PERSISTENT] for each in saved.logged if PERSISTENT in each], federation.ranks
-    is_added = not (saved.logged or saved.restarts_clients or ranks.is_elastic) and ranks.site.global_rank > 0
+    is_first = 0 in (ranks.site.global_rank, ranks.lockstep.global_rank)  # of the ranks that add up their states
+    is_added = not (saved.logged or saved.restarts_clients or is_first)
     for name, metric in named_metrics(federation.bank.module):
         if is_added and metric.sync_on_compute and not name.startswith(HELD):
             clear_totals(metric)

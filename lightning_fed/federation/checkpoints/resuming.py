@@ -257,10 +257,10 @@ class FederationCheckpoint:
         require_directory(self.directory, self.path, self.header)
 
     def warn_of_missing_clients(self, federation: Federation) -> None:
-        """A fault-tolerant leader saves only its own clients; other sites have theirs."""
+        """A fault-tolerant leader saves only its own clients."""
         missing = federation.num_clients - sum(stop - start for start, stop in self.header["blocks"])
         has_state = federation.algorithm.keeps_rows or federation.policy.optimizer_state == "keep"
-        if missing > 0 and has_state and "hosts" not in self.header and federation.policy.data != "own":
+        if missing > 0 and has_state and "hosts" not in self.header:
             rank_zero_warn(
                 f"{str(self.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which "
                 "resume from the consensus model with new optimizers. To save all clients, use "

@@ -320,8 +320,11 @@ class Checkpointing:
             self.fit.running.resume(self.resume.logged)
             restore_persistent(self.resume, self.federation)
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
-            self.resume.warn_of_missing_clients(self.federation)
+            self._warn_of_missing_clients(self.resume)
             self.resume = None
+
+    def _warn_of_missing_clients(self, resume: FederationCheckpoint) -> None:
+        resume.warn_of_missing_clients(self.federation)
 
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
         """Delete a checkpoint, on the rank that has written it."""
