@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Free disk space for the CUDA build of torch, which the emulated GPU needs
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
       # As root, the script installs the system packages without which the tests of hubs and firewalls are skipped.

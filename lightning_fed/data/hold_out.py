@@ -56,7 +56,8 @@ def split_by_person(
                 members = members[next(splitter.split(members))[1]]
             is_held_out[members] = True
         is_assigned[own] = True
-    untrained = np.setdiff1d(classes[samples], classes[samples[~is_held_out[persons[samples]]]])
+    is_trained = ~is_held_out[persons[samples]]
+    untrained = np.setdiff1d(classes[samples], classes[samples[is_trained]])
     for rows in (*shards, *(samples[classes[samples] == each] for each in untrained)):
         if is_held_out[persons[rows]].all():
             is_held_out[persons[rows[:1]]] = False

@@ -144,7 +144,7 @@ def _numbers_rows(column: Column, site: Column | None) -> bool:
     if column.count == len(column.rows):
         gap = np.median(np.diff(column.distinct))
         return bool(column.count > 30 * gap or gap == 1 or column.has_fixed_digits(7))
-    return (
+    return bool(
         site is not None
         and _counts_from_one(column)
         and column.count > site.sizes.max() - 1

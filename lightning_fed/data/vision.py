@@ -122,7 +122,7 @@ class VisionDataModule(ClientDataModule):
             images, labels = torch.cat([images, test_images]), torch.cat([labels, test_labels])
         shuffled = np.random.default_rng(self.seed).permutation(len(labels))
         val_size = round(self.val_fraction * len(labels))
-        val, train = np.sort(shuffled[:val_size]), np.sort(shuffled[val_size:])
+        val, train = (torch.from_numpy(np.sort(part)) for part in np.split(shuffled, [val_size]))
         normalise, augment = self._transforms(images.shape[-1])
         test = None if self.pool_test else TensorDataset(normalise(test_images), test_labels)
         held_out = TensorDataset(normalise(images[val]), labels[val]) if val_size else None

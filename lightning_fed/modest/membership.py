@@ -91,7 +91,7 @@ class View:
 
     def saw(self, client: int, round: int) -> None:
         """A sign of life."""
-        self.last_active[client] = max(self.last_active[client], round)
+        self.last_active[client] = max(int(self.last_active[client]), round)
 
     def change(self, client: int, counter: int, joins: bool) -> None:
         """A client's announcement; an older one than what is known changes nothing."""

@@ -18,7 +18,7 @@ def deal_domains(domains: np.ndarray, num_clients: int, mixing: float, draw: np.
     """
     _, domain_of, sizes_D = np.unique(domains, return_inverse=True, return_counts=True)
     shares_DN = (1 - mixing) * separate_shares(sizes_D, num_clients) + mixing / num_clients
-    counts_DN = np.stack([rounded(size * shares, size) for size, shares in zip(sizes_D, shares_DN)])
+    counts_DN = np.stack([rounded(size * shares, size) for size, shares in zip(sizes_D.tolist(), shares_DN)])
     if not counts_DN.sum(axis=0).all():
         raise ValueError(
             f"{len(domains)} samples in {len(sizes_D)} domains leave some of num_clients={num_clients} empty at "

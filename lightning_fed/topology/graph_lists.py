@@ -139,7 +139,8 @@ class GraphText:
         if not ((matrix >= 0) & (matrix <= 1)).all():
             return None
         if len(different := np.argwhere(~np.isclose(matrix, matrix.T, rtol=1e-9, atol=0))):
-            raise self.error(rows[different[0][0]], "but a matrix must be symmetric. Use GraphML for a directed graph.")
+            first = rows[int(different[0, 0])]
+            raise self.error(first, "but a matrix must be symmetric. Use GraphML for a directed graph.")
         return matrix
 
     def is_adjacency_list(self, rows: Sequence[Row]) -> bool:

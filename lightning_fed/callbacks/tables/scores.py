@@ -50,7 +50,7 @@ def compare(
 ) -> dict[str, Any]:
     """Estimates by model and metric, and of the first model's gain over each other one in the first metric."""
     persons, rare = np.unique(persons_R, return_inverse=True)[1], 0
-    evidence = count = persons.max() + 1
+    evidence = count = int(persons.max()) + 1
     if targets_R.dtype.kind == "i":
         sizes = np.bincount(targets_R, minlength=2)
         rare, evidence = int(sizes.argmin()), sorted(len({*persons[targets_R == k]}) for k in range(len(sizes)))[-2]

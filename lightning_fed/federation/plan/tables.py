@@ -143,7 +143,7 @@ def read_table(
         else:
             table.values[column] = read_numbers(text, marks, separator)[0]
         if (wrong := np.isnan(table.values[column])).any():
-            line, field = table.line(wrong.argmax()), text[wrong.argmax()].as_py()
+            line, field = table.line(int(wrong.argmax())), text[wrong.argmax()].as_py()
             if column in id_columns and field and not is_number(field):
                 raise line.error(
                     f"{column}={field!r} is not a client. Use the numbers 0 to {num_clients - 1}, or exactly "
