@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils import checkpoint
@@ -14,11 +14,9 @@ from torch.utils._pytree import tree_map_only
 from lightning_fed._lightning import _collect_rng_states, _set_rng_states, isolate_rng
 from lightning_fed._lightning.patches import Patch, Patches
 
-T = TypeVar("T")
-
 
 @contextmanager
-def also_when_recomputed(change: Callable[[], AbstractContextManager[T]]) -> Iterator[T]:
+def also_when_recomputed[T](change: Callable[[], AbstractContextManager[T]]) -> Iterator[T]:
     """Enter a context now, and again for each non-reentrant checkpoint of the block that is recomputed later."""
     is_active = True
 

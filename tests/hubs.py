@@ -4,7 +4,7 @@ import socket
 import threading
 import time
 from contextlib import contextmanager, suppress
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -200,7 +200,7 @@ def eventually(condition, seconds=60):
 
 def write_certificate(path, names, issuer=None, may_sign=False):
     """Write an identity that `lightning-fed identity` would not, and return it. With an issuer it has the chain."""
-    key, now = Ed25519PrivateKey.generate(), datetime.now(timezone.utc)
+    key, now = Ed25519PrivateKey.generate(), datetime.now(UTC)
     subject, signer = (
         x509.Name.from_rfc4514_string(f"CN={n}") for n in (names[0], issuer.name if issuer else names[0])
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 from lightning_fed._lightning import TensorBoardLogger, Trainer, WandbLogger, rank_zero_warn
 
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MARKED_POINTS = 30
-
-Arguments = ParamSpec("Arguments")
 
 
 def new_figure(width: float, height: float) -> Figure:
@@ -50,7 +48,7 @@ def literal_legend(owner: Axes | Figure, entries: Sequence[tuple[Any, str]], **s
         text.set(text=name, parse_math=False)
 
 
-def or_placeholder(draw: Callable[Arguments, Figure]) -> Callable[Arguments, Figure]:
+def or_placeholder[**Arguments](draw: Callable[Arguments, Figure]) -> Callable[Arguments, Figure]:
     """Make a drawing function warn and return a placeholder if it fails, so that training continues."""
 
     @wraps(draw)

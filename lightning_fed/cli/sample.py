@@ -27,7 +27,7 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import diffusers
 import torch
@@ -48,7 +48,6 @@ from lightning_fed.modules.diffusion.pretrained import read_checkpoint
 EULER_STEPS = 18
 # Schedulers that modules are exported with in a DDPMPipeline.
 FOR_DDPM = "FlowMatchEulerDiscreteScheduler", "DPMSolverMultistepScheduler", "LCMScheduler"
-Choice = TypeVar("Choice")
 # From the indices of images, which select their labels and prompts, and a seed to images [B, C, H, W] in [-1, 1].
 Sampler = Callable[[range, int], Tensor]
 
@@ -161,7 +160,7 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError(f"--out {options.out}: nothing can be written in {folder}.")
 
 
-def _turns(choices: Sequence[Choice], indices: range) -> list[Choice]:
+def _turns[Choice](choices: Sequence[Choice], indices: range) -> list[Choice]:
     return [choices[image % len(choices)] for image in indices]
 
 

@@ -11,11 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from numbers import Number
-from typing import Literal
+from typing import Literal, Self
 
 import torch
 from torch import Tensor
-from typing_extensions import Self
 
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.constraints import OptionConstraints

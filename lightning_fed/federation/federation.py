@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from torch import Tensor
@@ -38,8 +38,6 @@ from lightning_fed.federation.required import Required
 
 if TYPE_CHECKING:
     from lightning_fed.federation.rounds.consensus import Consensus
-
-Part = TypeVar("Part")
 
 
 @dataclass(eq=False, repr=False)
@@ -105,7 +103,7 @@ class Federation:
     dropped: ClassVar[np.ndarray] = view("position.dropped")
     shards: ClassVar[list[np.ndarray]] = view("data.shards")
 
-    def class_for(self, base: type[Part]) -> type[Part]:
+    def class_for[Part](self, base: type[Part]) -> type[Part]:
         """The subclass by which a selected feature replaces a class, or else that class."""
         return next((each for each in self.overrides if issubclass(each, base)), base)
 

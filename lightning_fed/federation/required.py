@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
-
-Value = TypeVar("Value")
+from typing import Any
 
 
-class Required(Generic[Value]):
+class Required[Value]:
     """Declares an instance attribute. Reading it before it is assigned fails with the given message."""
 
     def __init__(self, message: str) -> None:

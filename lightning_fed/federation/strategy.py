@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, override
 
 import numpy as np
 import torch
 from torch.distributed.constants import default_pg_timeout
 from torch.utils.data import DataLoader
-from typing_extensions import override
 
 from lightning_fed._lightning import (
     Accelerator,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections import defaultdict
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 
@@ -20,7 +20,7 @@ class AuditLog:
 
     def record(self, receiver: str, kind: str, size: int, messages: int = 1) -> None:
         """Log a message before it is sent. If this raises, it must not be sent."""
-        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
+        now = datetime.now(UTC).isoformat(timespec="milliseconds")
         line = {"time": now, "receiver": receiver, "kind": kind, "bytes": size, "messages": messages}
         self._append(json.dumps(line) + "\n")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -65,7 +65,7 @@ def check_name(name: object) -> str:
 def create_identity(path: str | Path, days: float) -> Identity:
     """Write a new key and a certificate for the last component of ``path``. Never overwrites a file."""
     path = Path(path).absolute()
-    name, key, now = check_name(path.name), Ed25519PrivateKey.generate(), datetime.now(timezone.utc)
+    name, key, now = check_name(path.name), Ed25519PrivateKey.generate(), datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     certificate = (
@@ -148,7 +148,7 @@ def fingerprint(certificate: str) -> str:
 
 
 def has_expired(certificate: str) -> bool:
-    return expiry(certificate) < datetime.now(timezone.utc)
+    return expiry(certificate) < datetime.now(UTC)
 
 
 def require_unexpired(name: str, certificate: str) -> None:

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from nats import errors
 from nats.aio.client import Client
@@ -25,7 +25,6 @@ from lightning_fed.hub.identity import Identity
 from lightning_fed.hub.roster import Roster
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 Handler = Callable[[Msg], Awaitable[None]]
 
 THREAD_NAME = "lightning_fed hub"
@@ -109,7 +108,7 @@ class Link:
         if self._downtime > self.timeout and not self.is_connected:
             raise self.unreachable()
 
-    def run(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+    def run[T](self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
         """Run a coroutine function from another thread, and return its result."""
         self.check_open()
         future = asyncio.run_coroutine_threadsafe(function(*arguments), self.loop)
@@ -208,7 +207,7 @@ class Link:
                     await asyncio.sleep(TICK)
                 if not self.failure:
                     logger.warning("%s lost its connection to the hub and is reconnecting.", self.identity.name)
-            except (OSError, RuntimeError, errors.Error, asyncio.TimeoutError) as error:
+            except (OSError, RuntimeError, errors.Error) as error:
                 if not isinstance(error, errors.NoServersError):  # which hides the cause
                     await self._note_error(error)
                 self._raise_if_refused(error)

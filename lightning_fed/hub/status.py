@@ -6,7 +6,7 @@ import json
 import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from lightning_fed.hub.link import Link
@@ -57,7 +57,7 @@ def read_status(link: Link, name: str) -> Status:
         for key, default in asdict(status).items():
             if type(fields.get(key)) is type(default):
                 setattr(status, key, fields[key])
-        status.contact = datetime.fromisoformat(entry.time[:19]).replace(tzinfo=timezone.utc).timestamp()
+        status.contact = datetime.fromisoformat(entry.time[:19]).replace(tzinfo=UTC).timestamp()
     return status
 
 

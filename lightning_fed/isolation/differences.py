@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import numpy as np
 
@@ -15,7 +14,6 @@ ROUNDING = 1e-5  # relative to the largest entry
 TRIED_SINGLY = 12  # candidates for a cause
 MAX_TRIALS = 60  # of sets of candidates, each in a forked process
 Pair = tuple[Record, Record]  # with the other clients, and without them
-T = TypeVar("T")
 
 
 @dataclass
@@ -41,7 +39,7 @@ def records_of(result: Result) -> list[Record]:
     return [record for message in result.messages if isinstance(message, list) for record in message]
 
 
-def report_of(result: Result, kind: type[T]) -> T:
+def report_of[T](result: Result, kind: type[T]) -> T:
     """The last message of a type; an empty one if there is none."""
     return next((message for message in reversed(result.messages) if isinstance(message, kind)), kind())
 
@@ -73,7 +71,7 @@ def agree(one: Result, other: Result, tolerance: float) -> bool:
     return one.failure is None and other.failure is None and not differences(pairs_of(one, other), tolerance)
 
 
-def smallest(candidates: Sequence[T], explains: Callable[[Sequence[T]], bool]) -> list[T]:
+def smallest[T](candidates: Sequence[T], explains: Callable[[Sequence[T]], bool]) -> list[T]:
     """Candidates that explain a difference, of which none can be left out; empty if no such set is found."""
     for candidate in candidates[:TRIED_SINGLY]:
         if explains([candidate]):

@@ -11,7 +11,7 @@ import operator
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -39,7 +39,6 @@ from lightning_fed.second_pass import muted_loggers, restored_modes, training_lo
 
 Score = Callable[[State], float]
 Loss = Callable[[LightningModule, Any], Tensor | None]
-Found = TypeVar("Found")
 
 
 def uniform_soup(models: Models) -> Weights:
@@ -176,7 +175,7 @@ def with_statistics(module: LightningModule, gradients: dict[str, Tensor]) -> It
             yield f"{name}.running_var", -weight * gradients[f"{name}.weight"] / (2 * variance)
 
 
-def rewarded_soups(
+def rewarded_soups[Found](
     one: Model, other: Model, rewards: Callable[[State], Found], num: int = 11
 ) -> list[tuple[float, Found]]:
     """Evaluate interpolations of two models: ``(1 - lambda) one + lambda other`` (Rame et al. 2023).

@@ -12,14 +12,13 @@ from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.quasirandom import SobolEngine
 
-Key = TypeVar("Key")
 Keys = tuple[Any, ...]
-Named = tuple[Key, Any]
+type Named[Key] = tuple[Key, Any]
 
 # Packages whose code is not the user's.
 LIBRARIES = {
@@ -116,7 +115,9 @@ def children_of(value: Any) -> Mapping[Any, Any]:
     return dict(enumerate(value)) if is_collection else attributes_of(value)
 
 
-def walk(roots: Iterable[Named[Key]], children: Callable[[Key, Any], Iterable[Named[Key]]]) -> Iterator[Named[Key]]:
+def walk[Key](
+    roots: Iterable[Named[Key]], children: Callable[[Key, Any], Iterable[Named[Key]]]
+) -> Iterator[Named[Key]]:
     """Some named values and all that they hold, nearest first. An object that is reached twice is entered once."""
     queue, seen = deque(roots), {}
     while queue:

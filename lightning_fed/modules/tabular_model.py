@@ -7,7 +7,7 @@ import json
 import warnings
 from collections.abc import Mapping
 from itertools import pairwise
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import numpy as np
 import torch
@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.nn.utils.stateless import _reparametrize_module
 from torch.optim import SGD, AdamW, Optimizer
 from torchmetrics import MeanSquaredError
-from typing_extensions import Self
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_names, check_numbers, given

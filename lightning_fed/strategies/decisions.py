@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from lightning_fed.federation.strategy import FederatedStrategy
 
-Value = TypeVar("Value")
 
-
-def decided(
+def decided[Value](
     strategy: FederatedStrategy, key: str, decide: Callable[[], Value | None], unrecorded: Value
 ) -> Value | None:
     """A plain value that all ranks share and that checkpoints store; a collective call, for ``prepare``.

@@ -5,7 +5,7 @@ Shapes: N = clients, E = non-zero entries. A mixing matrix is float64 ``[N, N]``
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -13,7 +13,7 @@ from scipy.sparse import csr_array, issparse, sparray
 
 SUM_TOLERANCE = 1e-8
 
-Matrix: TypeAlias = np.ndarray | sparray
+type Matrix = np.ndarray | sparray
 
 
 class Entries(NamedTuple):

@@ -7,7 +7,7 @@ test_membership.py).
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -19,7 +19,6 @@ from lightning_fed.modest.node import Node
 from lightning_fed.modest.rules import Rules
 
 CLIENTS = 8
-Kind = TypeVar("Kind", bound=Message)
 
 
 class HandTimer(Timer):
@@ -67,7 +66,7 @@ class ByHand(Environment):
 
     # -------------------------------------------------------------------------------------------------- for the test
 
-    def take(self, kind: type[Kind]) -> list[tuple[int, Kind]]:
+    def take[Kind: Message](self, kind: type[Kind]) -> list[tuple[int, Kind]]:
         """Everything of a kind that was sent since it was last asked for."""
         found = [(receiver, message) for receiver, message in self.sent if isinstance(message, kind)]
         self.sent = [(receiver, message) for receiver, message in self.sent if not isinstance(message, kind)]

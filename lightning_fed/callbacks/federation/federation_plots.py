@@ -206,7 +206,7 @@ def draw_matrices(matrices: dict[str, dict[str, dict[str, float]]]) -> Figure:
             axis.set_ticks(range(0, len(ids), step), ids[::step], parse_math=False)
         axes.tick_params("x", labelrotation=90 * (sum(map(len, columns)) > 30))
         for (y, x), value in np.ndenumerate(values) if max(values.shape) <= 8 else ():
-            color = "white" if np.asarray(image.norm(float(value))) > 0.6 else "black"
+            color = "white" if np.asarray(image.norm(np.asarray(value))) > 0.6 else "black"
             axes.text(x, y, f"{value:.3g}", ha="center", va="center", color=color, fontsize=8)
         axes.set(xlabel="data of client", ylabel="model of client")
         axes.set_title(name, parse_math=False)

@@ -252,7 +252,7 @@ class FeatureTap:
         self._assumes_inputs = self.split_batch in (first_two, without_labels)  # until that is checked
         self.pool = pool
 
-    def batches(self, trainer: Trainer, samples: Samples) -> Generator[Seen, None, None]:
+    def batches(self, trainer: Trainer, samples: Samples) -> Generator[Seen]:
         """Run the module's ``forward`` on each batch, as Lightning would (transfer, precision).
 
         Raises:
@@ -300,7 +300,7 @@ class FeatureTap:
             taken[""] = self._feature("input of the head", seen.get("input of the head"), labels)
         return Seen(taken, per_class(logits), class_indices(labels))
 
-    def features(self, trainer: Trainer, samples: Samples) -> Generator[dict[str, Tensor], None, None]:
+    def features(self, trainer: Trainer, samples: Samples) -> Generator[dict[str, Tensor]]:
         """As :meth:`batches`, but only the named layers' features, which need neither labels nor a head.
 
         Raises:

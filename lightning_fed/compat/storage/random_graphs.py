@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 PAIRWISE = "pairwise_random_graph"  # among a checkpoint's settings; false if absent
-AnyTopology = TypeVar("AnyTopology")
 
 
 def was_pairwise(header: Mapping[str, Any]) -> bool:
@@ -36,7 +35,7 @@ def depends_on_release(topology: Any, num_clients: int) -> bool:
     )
 
 
-def redrawn(topology: AnyTopology, num_clients: int, *, pairwise: bool) -> AnyTopology:
+def redrawn[AnyTopology](topology: AnyTopology, num_clients: int, *, pairwise: bool) -> AnyTopology:
     """The topology with the edges of the earlier formats, or of the current one. The user's object is not changed."""
     if not depends_on_release(topology, num_clients):
         return topology

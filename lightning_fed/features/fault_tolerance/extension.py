@@ -24,7 +24,6 @@ from lightning_fed.features.fault_tolerance.early_ends import EarlyEnds
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.features.fault_tolerance.network.meetings import END_OF_ROUND
 from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, Peers
-from lightning_fed.federation.exchange.ranks import Result
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.nonfinite import forget, nonfinite_error, nonfinite_slots
@@ -179,7 +178,7 @@ class FaultTolerance(Extension):
         assert isinstance(self.federation.exchange, ElasticExchange)
         return self.federation.exchange
 
-    def _with_peers(self, function: Callable[[Peers], Result]) -> Result:
+    def _with_peers[Result](self, function: Callable[[Peers], Result]) -> Result:
         """Call a function on the first rank of this site, which alone has peers; the others get its result."""
         return self.federation.ranks.site.of_first(lambda: function(self._exchange.peers))
 

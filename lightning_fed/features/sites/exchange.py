@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -16,7 +15,6 @@ from lightning_fed.federation.exchange.mixing import MixingPlan
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.layout import Layout
 
-Received = TypeVar("Received")
 CPU = torch.device("cpu")
 
 
@@ -61,7 +59,9 @@ class SiteExchange(CollectiveExchange):
     def _swap(self, block: Tensor, plan: MixingPlan, dtype: torch.dtype) -> Callable[[], Tensor]:
         return self._relayed(partial(super()._swap, block, plan, dtype), block.device)
 
-    def _relayed(self, begin: Callable[[], Callable[[], Received]], device: torch.device) -> Callable[[], Received]:
+    def _relayed[Received](
+        self, begin: Callable[[], Callable[[], Received]], device: torch.device
+    ) -> Callable[[], Received]:
         """Begin a transfer on the first rank; the result waits, and returns what it has received on every rank."""
         started = [begin()] if self.site.is_global_zero else []
         return lambda: moved(self.site.of_first(lambda: started[0]()), device)

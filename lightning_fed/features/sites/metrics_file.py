@@ -7,7 +7,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import fsspec  # type: ignore[import-untyped]
@@ -31,7 +31,7 @@ class MetricsFile:
 
     def log_metrics(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **kwargs: Any) -> None:
         """Wraps the logger connector's method."""
-        now, method = datetime.now(timezone.utc).isoformat(timespec="seconds"), self.trainer.state.fn
+        now, method = datetime.now(UTC).isoformat(timespec="seconds"), self.trainer.state.fn
         start = now, method and method.value, self.trainer.current_epoch, self.federation.round
         names = [name for name in metrics if not re.search(rf"/site_(?!{self.site}$)\d+$", name)]
         if names and self.federation.round >= self.federation.position.first_round:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path, PosixPath
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 
 import torch
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
@@ -19,8 +19,6 @@ from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 
 CHUNK_BYTES = 2**18  # hashed while they are in the processor's cache
 TEMPORARY = ".writing"
-
-Result = TypeVar("Result")
 
 
 class Digest(NamedTuple):
@@ -195,7 +193,7 @@ def write_new(content: Any, path: Path) -> Digest:
     return with_bucket(path, upload)
 
 
-def with_bucket(path: Path, upload: Callable[[], Result]) -> Result:
+def with_bucket[Result](path: Path, upload: Callable[[], Result]) -> Result:
     """Upload, and create the bucket if it turns out to be missing; checking first would cost a request per file."""
     try:
         return upload()

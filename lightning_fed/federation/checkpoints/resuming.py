@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import wraps
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import torch
 from torch import Tensor
@@ -35,11 +35,8 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.selection import load
 
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
-
-def refusing_by_name(
+def refusing_by_name[Result, **Arguments](
     restore: Callable[Concatenate[FederationCheckpoint, Arguments], Result],
 ) -> Callable[Concatenate[FederationCheckpoint, Arguments], Result]:
     """Let a function of a checkpoint name it if it holds something else than the function expects."""

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from lightning_fed.federation.plan.sources.source import Source
     from lightning_fed.federation.plan.sources.split import SplitLoader
 
-Result = TypeVar("Result")
 READ_AHEAD_BYTES = 256 << 20  # per rank, for minibatches that were read to count them
 
 
@@ -325,10 +324,10 @@ class SourceSetup:
             )
         return [1] * self.federation.num_clients
 
-    def _of_hosts(self, function: Callable[[], Result]) -> list[Result]:
+    def _of_hosts[Result](self, function: Callable[[], Result]) -> list[Result]:
         return self._of_ranks(function)[:: self.work.ranks_per_client]
 
-    def _of_ranks(self, function: Callable[[], Result]) -> list[Result]:
+    def _of_ranks[Result](self, function: Callable[[], Result]) -> list[Result]:
         """A function's result on each rank. If it raises on one rank, all ranks raise."""
         ranks = self.federation.ranks
         try:

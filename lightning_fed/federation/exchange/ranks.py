@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from io import BytesIO
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -16,8 +16,6 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry, Logs
 from lightning_fed.federation.exchange.process_groups import FOREVER, communication_device, message_group
 from lightning_fed.federation.exchange.waiting import blocked, sending
-
-Result = TypeVar("Result")
 
 SHORT_TEXT = 2048  # bytes
 # Where torch has this name, its older one warns.
@@ -132,7 +130,7 @@ class Ranks:
         dist.broadcast(message, sender, group=self.group)
         return content if is_source else message.cpu().numpy().tobytes()
 
-    def of_first(self, function: Callable[[], Result]) -> Result:
+    def of_first[Result](self, function: Callable[[], Result]) -> Result:
         """Call a function on the first rank only; the others get its tensors and plain values, on the CPU.
 
         Raises:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from importlib import import_module
 from pathlib import PosixPath
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -31,7 +31,6 @@ from lightning_fed.federation.launch.ray_workers import worker_context
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.trainer.rank_settings import RankSettings
 
-Value = TypeVar("Value")
 SCALARS = (str, bool, int, float, type(None))
 SAVING = "ModelCheckpoint (with save_top_k and save_last)"
 TRAINER_SETTINGS = (
@@ -127,12 +126,12 @@ class Connection:
             layout, layout.host_of_rank(self.rank), hosts, device=self.device, timeout=self.timeout
         )
 
-    def broadcast(self, value: Value, source: int, pickled: Callable[[Value, int], Value]) -> Value:
+    def broadcast[Value](self, value: Value, source: int, pickled: Callable[[Value, int], Value]) -> Value:
         """Only an object that is not a scalar or a string is unpickled."""
         received = self._send([value] if type(value) in SCALARS else [], source)
         return received[0] if received else pickled(value, source)
 
-    def _send(self, values: list[Value], source: int) -> list[Value]:
+    def _send[Value](self, values: list[Value], source: int) -> list[Value]:
         """The source's plain values; none if this rank is alone."""
         ranks = self.federation.ranks.lockstep
         if ranks.world_size == 1 or not dist.is_initialized():

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed._lightning import (
     _IS_INTERACTIVE,
@@ -28,8 +27,6 @@ from lightning_fed.federation.launch.ray_workers import join_ray
 from lightning_fed.federation.trainer.connection import Connection
 from lightning_fed.federation.trainer.launchers import InProcessLauncher, SingleRankLauncher, adapted
 from lightning_fed.federation.trainer.rank_settings import RankSettings
-
-Value = TypeVar("Value")
 
 
 class FederationProcesses(RankSettings):
@@ -124,7 +121,7 @@ class FederationProcesses(RankSettings):
         return False not in decisions if all else True in decisions
 
     @override
-    def broadcast(self, obj: Value, src: int = 0) -> Value:
+    def broadcast[Value](self, obj: Value, src: int = 0) -> Value:
         return obj if has_single_rank_group() else self._connection.broadcast(obj, src, super().broadcast)
 
     def gather_plain(self, value: Any) -> list[Any]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import copy
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, SupportsIndex
-
-from typing_extensions import override
+from typing import Any, Literal, SupportsIndex, override
 
 from lightning_fed._lightning import (
     Accelerator,

@@ -9,12 +9,11 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, ClassVar
+from typing import IO, TYPE_CHECKING, Any, ClassVar, Self
 
 import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
-from typing_extensions import Self
 
 from lightning_fed._lightning import LightningModule, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_kinds, check_numbers, given

@@ -5,10 +5,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 from collections.abc import Mapping
-from typing import Any, ClassVar, TypeVar
-
-Kind = TypeVar("Kind", bound="Grouped")
-Member = TypeVar("Member", bound="Named")
+from typing import Any, ClassVar, Self
 
 
 class Grouped:
@@ -18,7 +15,7 @@ class Grouped:
     """
 
     @classmethod
-    def of(cls: type[Kind], choice: Any, setting: str) -> Kind:
+    def of(cls, choice: Any, setting: str) -> Self:
         """The object that a setting means.
 
         Args:
@@ -40,7 +37,7 @@ class Grouped:
         return [field.name for field in dataclasses.fields(cls)]  # type: ignore[arg-type]
 
     @classmethod
-    def made_of(cls: type[Kind], fields: dict[str, Any], setting: str) -> Kind:
+    def made_of(cls, fields: dict[str, Any], setting: str) -> Self:
         """An object with these fields.
 
         Raises:
@@ -70,15 +67,15 @@ class Named(Grouped):
     name: ClassVar[str] = ""
 
     @classmethod
-    def members(cls: type[Member]) -> dict[str, type[Member]]:
+    def members(cls) -> dict[str, type[Self]]:
         """The classes of this family, by name."""
-        found: dict[str, type[Member]] = {cls.name: cls} if cls.name else {}
+        found: dict[str, type[Self]] = {cls.name: cls} if cls.name else {}
         for subclass in cls.__subclasses__():
             found |= subclass.members()
         return found
 
     @classmethod
-    def of(cls: type[Member], choice: Member | str | Mapping[str, Any], setting: str) -> Member:
+    def of(cls, choice: Self | str | Mapping[str, Any], setting: str) -> Self:
         """The object that a setting means.
 
         Args:

@@ -6,11 +6,10 @@ import warnings
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import nn
-from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed.strategies.adapters.lora import LoraStrategy

@@ -5,12 +5,11 @@ Shapes: C = clients on this rank that have rows, S = contributors of a round, P 
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn
 from lightning_fed.federation.checks.settings import check_undecided

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Any, ClassVar, Literal, Protocol
+from typing import Any, ClassVar, Literal, Protocol, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patch

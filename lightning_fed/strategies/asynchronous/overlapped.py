@@ -6,10 +6,9 @@ CO2 (Sun et al., ICLR 2024), and DiLoCo with a round of delay.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers, given

@@ -1,11 +1,10 @@
 """CCVR: the server calibrates the classifier on virtual features (Luo et al., NeurIPS 2021)."""
 
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed.checks import check_counts, check_counts_or, check_numbers
 from lightning_fed.federation.clients.models import Model

@@ -5,11 +5,10 @@ Shapes: C = clients on this rank, P = numbers in a row.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.federation.exchange.exchange import Exchange

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, override
 
 import numpy as np
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed.checks import check_kinds, given
 from lightning_fed.federation.algorithm import RoundFacts

@@ -1,11 +1,10 @@
 """FedIns: each instance adapts a frozen backbone with sets from a shared pool (Feng et al., ICCV 2023)."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers

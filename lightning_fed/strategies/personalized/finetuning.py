@@ -1,8 +1,9 @@
 """The two baselines of personalization: training alone, and fine-tuning FedAvg's global model."""
 
+from typing import override
+
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.checks.schedule_warnings import step_schedulers

@@ -9,7 +9,7 @@ from copy import copy as shallow_copy
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -29,7 +29,6 @@ from lightning_fed.strategies.personalized.instance_pool import InstancePool, en
 POOL = "fedins_pool"  # its name inside the head, where optimizers that train the head find it
 AVERAGING = WeightAveraging, StochasticWeightAveraging
 PAIRING = "update_parameters", "transfer_weights", "_swap_models", "_copy_average_to_current"  # their methods
-AnyModule = TypeVar("AnyModule", bound=nn.Module)
 
 
 class PoolSettings:
@@ -146,7 +145,7 @@ def add_pool(
     return pool
 
 
-def load_fedins(module: AnyModule, checkpoint: str | Path) -> AnyModule:
+def load_fedins[AnyModule: nn.Module](module: AnyModule, checkpoint: str | Path) -> AnyModule:
     """Load a model that :class:`~lightning_fed.FedInsStrategy` has trained, with its pool, for inference.
 
     Args:

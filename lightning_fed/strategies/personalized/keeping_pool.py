@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed._lightning.patches import Patches

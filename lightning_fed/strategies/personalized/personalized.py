@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, override
 
 import numpy as np
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.checks import check_counts, check_counts_or, check_numbers, given

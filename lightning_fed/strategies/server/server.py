@@ -15,12 +15,11 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed._lightning import LightningModule, LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn
 from lightning_fed.aggregation.robust import RobustMix

@@ -1,11 +1,10 @@
 """HeteroFL: clients train nested sub-networks of different widths (Diao et al., ICLR 2021)."""
 
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.clients.models import Model

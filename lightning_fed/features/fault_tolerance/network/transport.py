@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -19,11 +19,10 @@ from lightning_fed.features.fault_tolerance.network.links import Inbox
 from lightning_fed.features.sites.store.secret import Signatures
 from lightning_fed.features.sites.waiting import WaitReporter
 
-T = TypeVar("T")
 Report = Callable[[Iterable[int]], None]
 
 
-class Value(Protocol[T]):
+class Value[T](Protocol):
     """One JSON value in a store. None stands for a value that was never written."""
 
     def get(self) -> T | None: ...
@@ -37,7 +36,7 @@ class Value(Protocol[T]):
 class Store(Protocol):
     """Small values and counters that outlive every rank. Calls raise a RuntimeError if the store is gone."""
 
-    def value(self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> Value[T]:
+    def value[T](self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> Value[T]:
         """A value that any rank writes, or only ``owner``. ``read`` raises TypeError or ValueError if it is invalid."""
 
     def add(self, key: str, amount: int) -> int:

@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
@@ -31,7 +31,6 @@ LATEST_NOTE = 1000
 MOST_PROCESSES = 10_000
 # Of restarts, links or signs of life in one fit.
 MOST_COUNT = 2**31 - 1
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -214,7 +213,7 @@ class SignedStore:
                 f"{SECRET_FILE_VARIABLE}) to the same value on all machines, or on none."
             )
 
-    def value(self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> SharedValue[T]:
+    def value[T](self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> SharedValue[T]:
         """One of the values. All ranks have the same secret, so the owner cannot be enforced."""
         return SharedValue(self.client, self._signatures, key, read)
 
@@ -239,7 +238,7 @@ class SignedStore:
         return total
 
 
-class SharedValue(Generic[T]):
+class SharedValue[T]:
     """One value in the store, as JSON, that any rank may read and change.
 
     What is not signed there, or what no rank writes, is ignored and counted; then this rank puts back what it has last

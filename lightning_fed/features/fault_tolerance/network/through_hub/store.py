@@ -9,13 +9,11 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from lightning_fed.hub.connection import Connection
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.identity import verify
-
-T = TypeVar("T")
 
 
 class HubStore:
@@ -25,7 +23,7 @@ class HubStore:
         self.connection, self.prefix, self.refuse = connection, prefix, refuse
         self._values: dict[str, HubValue[Any]] = {}
 
-    def value(self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> HubValue[T]:
+    def value[T](self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> HubValue[T]:
         return self._values.setdefault(key, HubValue(self, key, read, owner))
 
     def add(self, key: str, amount: int) -> int:
@@ -49,7 +47,7 @@ class HubStore:
         return json.dumps(["lightning_fed stored value", self.prefix, place, value]).encode()
 
 
-class HubValue(Generic[T]):
+class HubValue[T]:
     """One value. It remembers the last valid revision, which saves a round trip and stands in for invalid ones."""
 
     def __init__(self, store: HubStore, key: str, read: Callable[[Any], T], owner: int | None) -> None:
