@@ -8,6 +8,7 @@ from federations import FastClassifier
 from lightning.pytorch import Callback, callbacks
 from lightning.pytorch.utilities import rank_zero_only
 
+from lightning_fed.federation.callbacks.hook_analysis import writes_in_place
 from lightning_fed.federation.trainer.callback_roles import BatchHook
 
 END = "on_train_batch_end"
@@ -145,3 +146,9 @@ def test_the_class_attribute_must_be_a_bool():
     callback.runs_per_client = "yes"
     with pytest.raises(ValueError, match=r"Reads\.runs_per_client is 'yes'"):
         runs_per_client(callback)
+
+
+@pytest.mark.parametrize("index", ["0", ":", ":2", ":count", "count:", "::count"])
+def test_an_assignment_to_a_part_of_a_tensors_data_is_a_write(index):
+    assert writes_in_place(compile(f"weight.data[{index}] = 0", "hook", "exec"))
+    assert not writes_in_place(compile(f"part = weight.data[{index}]", "hook", "exec"))

@@ -161,19 +161,19 @@ def bodies_of(function: FunctionType) -> list[Sequence[ast.AST]]:
     """A function's syntax trees: none without its source, and several if lambdas share its line."""
     code = function.__code__
     source = "".join(linecache.getlines(code.co_filename, function.__globals__))
-    return functions_in(source).get((code.co_name, code.co_firstlineno), [])
+    return functions_in(source).get((code.co_firstlineno, code.co_argcount), [])
 
 
 @lru_cache(maxsize=16)
-def functions_in(source: str) -> dict[tuple[str, int], list[Sequence[ast.AST]]]:
-    """The bodies of a file's functions, by name and first line."""
-    found: dict[tuple[str, int], list[Sequence[ast.AST]]] = {}
+def functions_in(source: str) -> dict[tuple[int, int], list[Sequence[ast.AST]]]:
+    """The bodies of a file's functions, by first line and number of positional parameters; decorators rename code."""
+    found: dict[tuple[int, int], list[Sequence[ast.AST]]] = {}
     with suppress(SyntaxError):  # a notebook's cell, or a file that was edited since
         for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.FunctionDef):
-                found[node.name, min([node.lineno, *(each.lineno for each in node.decorator_list)])] = [node.body]
-            elif isinstance(node, ast.Lambda):
-                found.setdefault(("<lambda>", node.lineno), []).append([node.body])
+            if isinstance(node, (ast.FunctionDef, ast.Lambda)):
+                line = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
+                body = node.body if isinstance(node.body, list) else [node.body]
+                found.setdefault((line, len(node.args.posonlyargs + node.args.args)), []).append(body)
     return found
 
 
@@ -213,4 +213,5 @@ def writes_in_place(code: CodeType) -> bool:
     if "load_state_dict" in names or any(name.endswith("_") and not name.startswith("_") for name in names):
         return True
     stores = {(each.opname, each.argval) for each in dis.get_instructions(code)}
-    return ("STORE_ATTR", "data") in stores or ("data" in names and ("STORE_SUBSCR", None) in stores)
+    assigns_items = {("STORE_SUBSCR", None), ("STORE_SLICE", None)} & stores
+    return ("STORE_ATTR", "data") in stores or ("data" in names and bool(assigns_items))
