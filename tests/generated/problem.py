@@ -7,6 +7,7 @@ from itertools import accumulate
 
 import torch
 from torch import nn
+from torch.jit._script import script, script_method  # torch 2.16 does not export them
 from torch.nn.utils import parametrizations
 from torch.optim import lr_scheduler
 
@@ -81,7 +82,7 @@ def scripted_scale():
             self.gain = nn.Parameter(torch.ones(HIDDEN))
             self.register_buffer("level", torch.ones(HIDDEN))
 
-        @torch.jit.script_method
+        @script_method
         def forward(self, x):
             if self.training:
                 self.level = 0.9 * self.level + 0.1 * x.detach().abs().mean(dim=0)
@@ -91,7 +92,7 @@ def scripted_scale():
 
 
 LAYERS = {
-    "scripted": lambda: torch.jit.script(nn.Sequential(nn.Linear(HIDDEN, HIDDEN))),
+    "scripted": lambda: script(nn.Sequential(nn.Linear(HIDDEN, HIDDEN))),
     "scripted_scale": scripted_scale,
     "attention": lambda: OnTokens(nn.TransformerEncoderLayer(HIDDEN // 2, 2, 4, dropout=0.0, batch_first=True)),
     "instance_norm": lambda: OnTokens(nn.InstanceNorm1d(2, affine=True, track_running_stats=True)),

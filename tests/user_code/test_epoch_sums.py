@@ -100,7 +100,10 @@ def test_a_validation_hook_that_reports_on_training(recwarn):
     ],
     ids=["copy", "script", "trace", "export", "compile"],
 )
-def test_a_hook_can_convert_a_module_whose_attribute_is_watched(convert, name):
+def test_a_hook_can_convert_a_module_whose_attribute_is_watched(convert, name, monkeypatch):
+    for function in (torch.jit._script.script, torch.jit._trace.trace):  # which torch 2.16 does not export
+        monkeypatch.setattr(torch.jit, function.__name__, function, raising=False)
+
     class Converts(Sums):
         def forward(self, x):
             return x * self.total
