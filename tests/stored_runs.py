@@ -353,7 +353,6 @@ def archive_of(version):
 
 def unpack(version, folder):
     with tarfile.open(archive_of(version)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.10.12 and 3.11.4
         archive.extractall(folder)
 
 

@@ -243,7 +243,6 @@ class Follow(Callback):
 PACKAGE = Path(lightning_fed.__file__).parent
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="code objects have qualified names from Python 3.11")
 def test_a_round_passes_through_the_functions_of_the_documented_list() -> None:
     page = (ROOT / "docs/development/architecture.md").read_text().split("## One round")[1].split("\n## ")[0]
     documented = re.findall(r"^\| `([\w.]+)` \| `([\w/.]+)` \|", page, re.MULTILINE)

@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.personalized --pfllib PFLlib --share 0.1 --rounds 4
 
-``--pfllib`` is a checkout of TsingZ0/PFLlib. Needs h5py and Python 3.11. Both sides train one round in turn.
+``--pfllib`` is a checkout of TsingZ0/PFLlib. Needs h5py. Both sides train one round in turn.
 """
 
 from __future__ import annotations

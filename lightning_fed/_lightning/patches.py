@@ -88,7 +88,7 @@ class Patches(ExitStack):
 
     def hide_from_copies(self, owner: object) -> None:
         """Let copies and pickles of an object have the originals of all its patched attributes."""
-        get_state = getattr(owner, "__getstate__", partial(vars, owner))  # `object` has none before Python 3.11
+        get_state = owner.__getstate__
         self.set(owner, "__getstate__", lambda: without_patches(owner, get_state()))
 
     def ignore_warning(self, message: str) -> None:

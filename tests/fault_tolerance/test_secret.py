@@ -6,10 +6,8 @@ import json
 import os
 import sys
 import traceback
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -214,9 +212,7 @@ def words_of_refusal(on_peer_loss: Any) -> str:
     """What a rank says that is asked for encrypted links."""
     os.environ["GLOO_DEVICE_TRANSPORT"] = "TCP_TLS"
     strategy = GossipStrategy(num_clients=NUM_CLIENTS, on_peer_loss=on_peer_loss)
-    without_tls = patch("torch.distributed.ProcessGroupGloo.create_device", side_effect=RuntimeError("unsupported"))
-    # Older builds of torch include the TLS transport.
-    with without_tls if torch.__version__ < "2.14" else nullcontext(), pytest.raises(ValueError) as refusal:
+    with pytest.raises(ValueError) as refusal:
         silent_trainer(strategy, 2).fit(Classifier(), *loaders(clients(NUM_CLIENTS)))
     return str(refusal.value)
 

@@ -207,15 +207,14 @@ def test_a_callback_that_writes_into_one_client_raises():
 
 def test_tf32_is_disabled_for_mixing_only(request):
     matmul = torch.backends.cuda.matmul
-    flag, on, off = ("fp32_precision", "tf32", "ieee") if torch.__version__ >= "2.9" else ("allow_tf32", True, False)
-    before = getattr(matmul, flag)
-    request.addfinalizer(lambda: setattr(matmul, flag, before))
-    setattr(matmul, flag, on)
+    before = matmul.fp32_precision
+    request.addfinalizer(lambda: setattr(matmul, "fp32_precision", before))
+    matmul.fp32_precision = "tf32"
     with full_precision_matmul(torch.device("cuda")):
-        assert getattr(matmul, flag) == off
+        assert matmul.fp32_precision == "ieee"
     _check_cuda_matmul_precision.cache_clear()  # as in the first fit of a process
     fit("gossip", clients_per_step=2)
-    assert getattr(matmul, flag) == on
+    assert matmul.fp32_precision == "tf32"
 
 
 @pytest.mark.parametrize("steps", [1, 4])

@@ -365,9 +365,7 @@ ELEMENTWISE = ["Adadelta", "Adagrad", "Adam", "AdamW", "Adamax", "ASGD", "NAdam"
 
 
 @pytest.mark.parametrize("name", ELEMENTWISE)
-def test_optimizers_that_work_entry_by_entry_pass(name: str, request: pytest.FixtureRequest) -> None:
-    if name == "Adagrad" and torch.__version__ < "2.14":
-        request.applymarker(pytest.mark.xfail(reason="older releases create Adagrad's state only in its constructor"))
+def test_optimizers_that_work_entry_by_entry_pass(name: str) -> None:
     module = Plain()
     optimizer = getattr(torch.optim, name)(module.parameters(), lr=0.01)
     before = [parameter.clone() for parameter in module.parameters()]

@@ -147,9 +147,7 @@ class Trial:
             return False
         backends: Any = torch.backends
         matmul, cudnn = backends.cuda.matmul, backends.cudnn
-        if hasattr(matmul, "fp32_precision"):  # from torch 2.9 on; once it is set, reading allow_tf32 raises
-            return matmul.fp32_precision == "tf32" or (self._convolves() and cudnn.conv.fp32_precision == "tf32")
-        return matmul.allow_tf32 or (self._convolves() and cudnn.allow_tf32)
+        return matmul.fp32_precision == "tf32" or (self._convolves() and cudnn.conv.fp32_precision == "tf32")
 
 
 def relative_distance(gradients: Sequence[Tensor | None], others: Sequence[Tensor | None]) -> float:

@@ -148,16 +148,11 @@ def full_precision_matmul(device: torch.device) -> Iterator[None]:
     """Keep TF32 out of averaging, whatever the user chose for training: ten bits of mantissa would not conserve W."""
     matmul = torch.backends.cuda.matmul
     with ExitStack() as restore:
-        if device.type == "cuda" and hasattr(matmul, "fp32_precision"):
-            # From torch 2.9 on, reading the older flags raises once the user has set this one.
-            if matmul.fp32_precision == "tf32":
-                matmul.fp32_precision = "none"
-                is_inherited = matmul.fp32_precision == "tf32"  # from torch.backends.fp32_precision
-                restore.callback(setattr, matmul, "fp32_precision", "none" if is_inherited else "tf32")
-                matmul.fp32_precision = "ieee"
-        elif device.type == "cuda":
-            restore.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
-            torch.set_float32_matmul_precision("highest")
+        if device.type == "cuda" and matmul.fp32_precision == "tf32":  # reading allow_tf32 raises once this is set
+            matmul.fp32_precision = "none"
+            is_inherited = matmul.fp32_precision == "tf32"  # from torch.backends.fp32_precision
+            restore.callback(setattr, matmul, "fp32_precision", "none" if is_inherited else "tf32")
+            matmul.fp32_precision = "ieee"
         yield
 
 

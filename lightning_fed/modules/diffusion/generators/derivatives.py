@@ -4,21 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.overrides import TorchFunctionMode
-
-
-class ContiguousGroupNorm(TorchFunctionMode):
-    """Makes the inputs of GroupNorm contiguous, which its forward-mode derivative requires in older torch releases."""
-
-    def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
-        if func is nn.functional.group_norm:
-            args = (args[0].contiguous(), *args[1:])
-        return func(*args, **(kwargs or {}))
 
 
 def derivative_along(
@@ -38,8 +27,7 @@ def derivative_along(
     """
     # The other kernels of attention have no forward mode, and on CPUs GroupNorm has none in bfloat16.
     precision = torch.autocast("cpu", enabled=False) if point[0].device.type == "cpu" else nullcontext()
-    layout = ContiguousGroupNorm() if torch.__version__ < "2.14" else nullcontext()
-    with sdpa_kernel(SDPBackend.MATH), precision, layout:
+    with sdpa_kernel(SDPBackend.MATH), precision:
         value, derivative = torch.func.jvp(function, point, direction)
     return value, derivative.detach()
 
