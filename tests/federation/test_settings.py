@@ -106,3 +106,40 @@ def test_resuming_with_other_minibatches_is_rejected(changed: dict[str, Any], wo
     fit().save_checkpoint(tmp_path / "run.ckpt")
     with pytest.raises(ValueError, match=words):
         fit(tmp_path / "run.ckpt", **changed)
+
+
+def test_slices_and_common_constants_of_a_function_count():
+    functions = [lambda x: x[:, 1:3], lambda x: x[:, 1:4], lambda x: x[2:], lambda x: x[-1], lambda x: x.sum(0, True)]
+    numbers = [plain(function).partition("<lambda>")[2] for function in functions]
+    assert numbers == ["[1, 3]", "[1, 4]", "[2]", "[-1]", "[0, True]"]
+
+
+def fit_with_schedule(epochs, factor, resume=None, lr=1.0):
+    strategy = FedAvgStrategy(
+        num_clients=2,
+        server_optimizer=partial(torch.optim.SGD, lr=lr),
+        server_scheduler=partial(LambdaLR, lr_lambda=lambda epoch: (0.5 if epoch else 1.0) * factor),
+    )
+    torch.manual_seed(0)
+    trainer = silent_trainer(strategy, max_epochs=epochs)
+    trainer.fit(FastClassifier(False), DataLoader(samples(16), 4), ckpt_path=resume)
+    return trainer
+
+
+def test_a_function_with_other_constants_is_rejected(tmp_path):
+    fit_with_schedule(1, 0.9).save_checkpoint(tmp_path / "run.ckpt")
+    with pytest.raises(ValueError, match="resume with the settings"):
+        fit_with_schedule(2, 0.8, tmp_path / "run.ckpt")
+
+
+def test_a_function_that_another_python_compiled_resumes(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("lightning_fed.federation.checkpoints.saving.PYTHON", "3.11")
+        patch.setattr("lightning_fed.federation.checkpoints.settings.numbers_in", lambda _: [0.5, 0.5, 1.0, 0.9])
+        fit_with_schedule(1, 0.9).save_checkpoint(tmp_path / "run.ckpt")
+    with pytest.warns(UserWarning, match="another Python version may compile differently"):
+        resumed = fit_with_schedule(3, 0.9, tmp_path / "run.ckpt")
+    whole = fit_with_schedule(3, 0.9)
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+    with pytest.raises(ValueError, match=r"server_optimizer\.lr"):
+        fit_with_schedule(3, 0.9, tmp_path / "run.ckpt", lr=0.5)

@@ -15,11 +15,12 @@ from lightning_fed._lightning import CheckpointIO, LightningModule, Strategy, Tr
 from lightning_fed.compat.storage import federation_migrations
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
+from lightning_fed.federation.checkpoints.function_constants import accept_other_constants
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.resaved_files import has_intact_records, is_resaved
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
-from lightning_fed.federation.checkpoints.settings import require_equal
+from lightning_fed.federation.checkpoints.settings import PYTHON, require_equal
 from lightning_fed.federation.checkpoints.single_file import (
     STATELESS,
     can_restart_clients,
@@ -250,7 +251,10 @@ class FederationCheckpoint:
             ValueError: naming what differs.
         """
         implied = {name: value for name, value in defaults.items() if name not in self.header.get("unrecorded", ())}
-        require_equal(implied | self.header["settings"], settings, str(self.path))
+        saved = implied | self.header["settings"]
+        if self.header.get("python") != PYTHON:
+            saved |= accept_other_constants(saved, settings, str(self.path))
+        require_equal(saved, settings, str(self.path))
         require_directory(self.directory, self.path, self.header)
 
     def warn_of_missing_clients(self, federation: Federation) -> None:

@@ -56,6 +56,7 @@ from lightning_fed.federation.checkpoints.manifest import (
 )
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.references import with_references
+from lightning_fed.federation.checkpoints.settings import PYTHON
 from lightning_fed.federation.checkpoints.single_file import STATELESS, stateless_client_files
 from lightning_fed.federation.checkpoints.weights_checksum import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.clients.placement import is_device_error
@@ -301,6 +302,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
     is_chosen = is_chosen or federation.has_asked_rule  # a resumed run prefetches before it finishes an epoch
     return {
         "settings": dict(settings),
+        "python": PYTHON,
         "round": federation.round,
         "joint_index": federation.joint_index,
         "previous_step": federation.position.previous_step,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import hashlib
 import inspect
+import sys
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any
@@ -15,8 +16,9 @@ import torch
 from lightning_fed.federation.checkpoints.descriptions import matches
 from lightning_fed.federation.plan.local_work import LocalWork
 
-# Instructions of Python that load one, by the names of several versions.
-NUMBERS = ("LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST")
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+# Instructions that load a number. In Python 3.14, the argument of LOAD_COMMON_CONSTANT is an index.
+NUMBERS = ("LOAD_CONST", "LOAD_SMALL_INT", *(["LOAD_COMMON_CONSTANT"] if sys.version_info >= (3, 15) else []))
 
 
 def running_constructors(instance: object) -> list[dict[str, Any]]:
@@ -110,8 +112,16 @@ def parameters_of(kind: Any) -> Mapping[str, inspect.Parameter]:
 def numbers_in(function: Any) -> list[Any]:
     """The constants of a function, and what it has from around it: one lambda is called like the next."""
     loaded = [step.argval for step in dis.get_instructions(function) if step.opname in NUMBERS]
+    loaded = [number for value in loaded for number in bounds_in(value)]
     around = inspect.getclosurevars(function).nonlocals.values()
     return [value for value in (*loaded, *around) if isinstance(value, (int, float))]
+
+
+def bounds_in(constant: Any) -> list[Any]:
+    """A constant, or the bounds of its slices: ``x[:, 1:3]`` is compiled to one tuple."""
+    if isinstance(constant, tuple) and any(isinstance(part, slice) for part in constant):
+        return [bound for part in constant for bound in bounds_in(part)]
+    return [constant.start, constant.stop, constant.step] if isinstance(constant, slice) else [constant]
 
 
 def data_settings(work: LocalWork, rounds_per_epoch: int, shards: Sequence[np.ndarray], order: str) -> dict[str, Any]:
