@@ -8,6 +8,7 @@ Where Lightning has no hook, the kernel patches these for one Trainer call:
 
 - the fit loop, to count rounds, schedule by clients' steps, time validation, seed hooks, and copy a stopped fit;
 - the Trainer's properties that count steps, to give user code a client's or the federation's value;
+- the Trainer's `__reduce_ex__`, so that loader workers that are not forked get a snapshot of it;
 - signal handlers and `on_exception`, to act only where ranks agree and to save only resumable state;
 - the checkpoint connector and `ModelCheckpoint`, since ranks may not share a disk;
 - `log`, metrics, the logger connector, and hooks of the module and of callbacks, to run and collect per client;

@@ -62,6 +62,7 @@ class Companion(EngineCallback):
         companion._attach(trainer)
 
     def _attach(self, trainer: Trainer) -> None:
+        self.fit.patches.set(trainer, "__reduce_ex__", partial(reduce_trainer, trainer))
         if trainer.state.fn == "fit":  # a data module's setup precedes ours, and may request the loader
             length = EpochLength(self.federation, trainer, self.fit.patches)
             self._validation = ValidationTimes(self.federation, trainer, length.steps, self.fit.patches)
@@ -288,6 +289,13 @@ class Companion(EngineCallback):
         self.fit.evaluation.end()
         if trainer.state.fn == "fit":
             agree_on_monitors(self.federation, trainer)
+
+
+def reduce_trainer(trainer: Trainer, protocol: int) -> Any:
+    """The Trainer's ``__reduce_ex__``: a new process gets a snapshot."""
+    from lightning_fed.federation.data.trainer_snapshot import reduce_for_worker
+
+    return reduce_for_worker(trainer) or type(trainer).__reduce_ex__(trainer, protocol)
 
 
 def callbacks_of_user(trainer: Trainer) -> list[Callback]:
