@@ -85,7 +85,8 @@ def test_draws_depend_neither_on_other_clients_nor_on_resuming(name, tmp_path):
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*(fork|worker)")
 def test_workers_draw_the_same():
-    assert run(DataLoader(Noise(24), 4, num_workers=2), 2)[1] == run(DataLoader(Noise(24), 4), 2)[1]
+    loader = DataLoader(Noise(24), 4, num_workers=2, multiprocessing_context="fork")  # torch cannot send a Generator
+    assert run(loader, 2)[1] == run(DataLoader(Noise(24), 4), 2)[1]
 
 
 def test_generators_get_their_state_back():

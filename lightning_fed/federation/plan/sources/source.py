@@ -115,8 +115,8 @@ class Source:
         self.close()
         self._saved, self._digests = None, {}
         self.number, self.index = self.number + 1, 0
-        if is_hugging_face_stream(self._dataset):  # it would start every pass from a loaded state
-            self._dataset.load_state_dict({})
+        if is_hugging_face_stream(self._dataset):  # older releases start every pass from a loaded state
+            self._dataset._starting_state_dict = None
 
     def copy_of_loader(self) -> Any:
         """A copy in the state that the passes so far have left, also after resuming."""
