@@ -78,8 +78,7 @@ class UrlPath(PosixPath):
     """A place that is not on a local disk, such as ``s3://bucket/run``: as text it keeps both slashes."""
 
     def __str__(self) -> str:
-        protocol, rest = super().__str__().split(":/", 1)
-        return f"{protocol}://{rest}"
+        return super().__str__().replace(":/", "://", 1)  # pathlib also asks the parents above the bucket
 
 
 def path_of(place: str | Path) -> Path:
