@@ -1,4 +1,4 @@
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 BIN := .venv/bin
 MINUTES := 30
 EXPERIMENTS := econtrol dfedsam grokfast
