@@ -91,7 +91,7 @@ class StateInStep(defaultdict[Any, Any]):
         return super().__getitem__(key)
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
 
 def is_wrapper(optimizer: Optimizer) -> bool:

@@ -57,7 +57,7 @@ class ClientMetrics(dict[str, Any]):
         return super().__getitem__(name)
 
     def get(self, name: str, default: Any = None) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401
+        return self[name] if name in self else default
 
     def __setitem__(self, name: str, value: Any) -> None:
         self.update({name: value})
