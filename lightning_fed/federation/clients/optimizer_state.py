@@ -204,6 +204,10 @@ class GroupEntries:
         """Each parameter group, with the keys that are common to all clients."""
         return [(group, [*group.keys() - begin.get(number, ())]) for group, _, number, begin in self._groups()]
 
+    def groups_with_own(self, key: str) -> set[int]:
+        """The ids of the parameter groups in which each client has its own value of a key."""
+        return {id(group) for group, keys in self.hyperparameters() if key not in keys} if self.are_found else set()
+
     def added_numbers(self) -> Iterator[tuple[str, float]]:
         """The common ones that are no optimizer's arguments, by name."""
         known = {"lr"}.union(*(places_of(optimizer)[DEFAULTS] for optimizer in self.optimizers))

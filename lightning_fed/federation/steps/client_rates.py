@@ -33,3 +33,9 @@ def rates_of(bank: ClientBank) -> Rates:
     """Each parameter group whose learning rate is a number, with that rate."""
     groups = (group for optimizer in bank.training.optimizers for group in optimizer.param_groups)
     return [(group, float(group["lr"])) for group in groups if isinstance(group.get("lr"), (int, float, np.floating))]
+
+
+def common_rates(bank: ClientBank) -> set[tuple[int, float]]:
+    """Those that a rank's clients share, each with the number of its group."""
+    own = bank.training.entries.groups_with_own("lr")
+    return {(number, rate) for number, (group, rate) in enumerate(rates_of(bank)) if id(group) not in own}

@@ -7,8 +7,8 @@ gives the same result unless the rest of ``training_step`` uses the new weights.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -57,6 +57,8 @@ class DeferredSteps(ManualSteps):
         for parameter in self.bank.parameters:
             parameter.grad = self._gradients.pop(parameter, None)
         self.local.gradient_step.gather([self.bank.bound])
+        with self._as_when_stepped():
+            self.local.gradient_step.keep_rates(self.bank.bound)
         self.local.gradient_step.row.end_turn()
         return output
 
@@ -93,12 +95,18 @@ class DeferredSteps(ManualSteps):
     def end_round(self) -> None:
         assert self.local.gradient_step is not None
         self.local.gradient_step.row.end()
+        with self._as_when_stepped():
+            self.local.gradient_step.step(None, self._step_optimizers, self.local.shows_gradients)
+
+    @contextmanager
+    def _as_when_stepped(self) -> Iterator[None]:
+        """Inside, the optimizers have the hyperparameters with which the latest client called ``step``."""
         with ExitStack() as undo:
             for optimizer in self.module.trainer.optimizers:
                 for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):
                     undo.callback(group.update, {key: group[key] for key in earlier})
                     group.update(earlier)
-            self.local.gradient_step.step(None, self._step_optimizers, self.local.shows_gradients)
+            yield
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:

@@ -20,7 +20,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.steps.backward import Backward
-from lightning_fed.federation.steps.client_rates import rates_of
+from lightning_fed.federation.steps.client_rates import common_rates, rates_of
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
@@ -82,7 +82,7 @@ class LocalStep:
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
         self._with_single: set[int] = set()  # clients with one sample in a minibatch of the window, which SAM repeats
-        self._rates_before: tuple[float, ...] = ()  # the latest `training_step`
+        self._rates_before: set[tuple[int, float]] = set()  # the latest `training_step`
         self._rate_changes: dict[str, set[object]] = {}  # by the clients of the joint step, up to each moment
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
@@ -136,13 +136,13 @@ class LocalStep:
             self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
 
     def _note_rate_change(self, moment: str) -> None:
-        """Under manual optimization only whether there is one: an optimizer may have set its client's own rate."""
+        """Compare how clients change the common rates; one that an optimizer sets is its client's own."""
         if self.part is None or self.passes.is_second:
             return
         if self.part.is_last and not self.federation.position.joint_batch.is_last_of_round:
             return  # it may do what others do later
-        now, changes = self.rates(), self._rate_changes.setdefault(moment, set())
-        changes.add(now != self._rates_before and (now if self.module.automatic_optimization else True))
+        changes = self._rate_changes.setdefault(moment, set())
+        changes.add(frozenset(common_rates(self.bank) - self._rates_before))
         if len(changes) > 1:
             warnings.warn(
                 "Clients end a step with different learning rates, but all clients of a rank begin the next "
@@ -258,7 +258,7 @@ class LocalStep:
             run, is_first = partial(step, *args, **kwargs), not self.federation.position.previous_step
             if self.module.automatic_optimization and args[0] is self.part.batch and not self.passes.is_second:
                 run = partial(skipping_remainder, self.federation, self.part, run)
-            self._rates_before = self._rates_before if self.passes.is_second else self.rates()
+            self._rates_before = self._rates_before if self.passes.is_second else common_rates(self.bank)
             output = self.flags.run_alone(self.part.client, run, self.passes.is_second, is_first)
             self._note_rate_change("after the forward pass")
         if not self.passes.is_repeating():
