@@ -76,7 +76,8 @@ def unit_distances(federation: Federation, clients: np.ndarray, mu: float) -> np
     y = np.zeros((len(clients), len(momentum)))
     is_full = np.full((len(clients), 1), federation.policy.optimizer_state == "keep")
     buffer = y + is_full * np.divide(1 - dampening, 1 - momentum, out=np.ones_like(momentum), where=momentum < 1)
-    for step, active in enumerate(active_clients(federation.sampler, federation.round)[:, clients, None]):
+    taken = active_clients(federation.sampler, federation.round)[: federation.position.most_steps]
+    for step, active in enumerate(taken[:, clients, None]):
         g = 1 - mu * y
         buffer = np.where(active, np.where(is_full, momentum * buffer + (1 - dampening) * g, g), buffer)
         y += active * table[min(step, len(table) - 1)] * np.where(nesterov, g + momentum * buffer, buffer)
