@@ -100,6 +100,11 @@ def cut_round(federation: Federation, is_last: bool) -> None:
     if is_last and federation.sources is not None:
         federation.sources.stop(federation.round, federation.joint_index, federation.sampler)
     federation.position.most_steps = federation.joint_index // federation.sampler.work.accumulate
+    if not (federation.position.most_steps or is_last) and (method := federation.single_step_required_by):
+        rank_zero_warn(
+            f"A round has ended before its first optimizer step, so {method} takes the clients' gradients as zero. "
+            "End an epoch only after a whole accumulation window."
+        )
     federation.consensus.invalidate()
     finish_round(federation, is_last)
     federation.consensus.refresh(ends_epoch=True)

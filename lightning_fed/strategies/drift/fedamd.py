@@ -76,4 +76,4 @@ class FedAMDStrategy(ServerStrategy):
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        self._step_check.warn_if_untrained(self.server)
+        self._step_check.warn_if_untrained()

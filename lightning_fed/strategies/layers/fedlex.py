@@ -52,7 +52,7 @@ class FedLExStrategy(ServerStrategy):
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        self._step_check.warn_if_untrained(self.server)
+        self._step_check.warn_if_untrained()
 
 
 def guidance(L: Tensor, sizes: Sequence[int]) -> Tensor:

@@ -26,15 +26,15 @@ class LocalWorkMixin(FederatedStrategy):
 
     @property
     def steps(self) -> Tensor:
-        """K_k, local steps that each client with a row takes in a round; ``[C, 1]``."""
-        steps, rows = self.federation.steps_of(self.exchange.present), self.federation.rows
+        """K_k, local steps that each client with a row takes in a round; ``[C, 1]``, never 0."""
+        steps, rows = self.federation.steps_of(self.exchange.present).clip(min=1), self.federation.rows
         return torch.tensor(steps, dtype=state_dtype(rows), device=rows.device).unsqueeze(1)
 
     @property
     def mean_steps(self) -> float:
         """K, the weighted mean of the contributors' local step counts."""
         steps, weights = np.zeros(self.num_clients), self.aggregation_weights()
-        steps[self.cohort] = self.federation.local_steps
+        steps[self.cohort] = self.federation.local_steps.clip(min=1)
         return float(steps @ weights)
 
     @property

@@ -429,7 +429,7 @@ class ServerStrategy(LocalWorkMixin):
         if self.averages_once and self.float_buffers == "mix" and self.bank.buffers.width:
             receive = partial(setattr, self, "server_buffers")
             exchange.upload_along(self.bank.buffers.matrix, self._shares(self._weights_in(None)), receive)
-        with self._step_check.watch(self.server, self.round):
+        with self._step_check.watch(self.server, self.round, self.federation.position.most_steps != 0):
             self.server_step(rows)
         self.client_weights.look_back(self.federation)
 

@@ -23,14 +23,15 @@ class StepCheck:
     def __init__(self, algorithm: str, may_skip_updates: bool) -> None:
         self._algorithm, self._may_skip_updates = algorithm, may_skip_updates
         self._first_round: int | None = None
-        self._has_warned = False
+        self._has_warned = self._has_trained = False
 
     @contextmanager
-    def watch(self, server: ServerModel, round: int) -> Iterator[None]:
+    def watch(self, server: ServerModel, round: int, has_local_steps: bool = True) -> Iterator[None]:
         """Check one call of ``server_step``. A write beside an optimizer step, such as a projection, is fine."""
         steps, writes = server.steps, server.writes
         with server.counting_in_place_writes():
             yield
+        self._has_trained |= has_local_steps and bool(server.steps or server.writes)
         if server.has_optimizer and server.writes > writes and server.steps == steps:
             self._warn("writes self.x directly, which bypasses server_optimizer. Call self.move_to(model) instead.")
         if self._first_round is None:
@@ -46,9 +47,9 @@ class StepCheck:
                 "class if this is intended."
             )
 
-    def warn_if_untrained(self, server: ServerModel) -> None:
+    def warn_if_untrained(self) -> None:
         """At the end of a fit, for an algorithm that may skip every update by chance."""
-        if self._first_round == 0 and not (server.steps or server.writes):
+        if self._first_round == 0 and not self._has_trained:
             rank_zero_warn(UNTRAINED)
 
     def _warn(self, problem: str) -> None:
