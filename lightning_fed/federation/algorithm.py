@@ -76,9 +76,14 @@ class Local:
         phase: str,
         rates: Callable[[], Tensor],
         has_gradient: Callable[[], Tensor],
+        *,
+        part: Callable[[], Tensor] | None = None,
+        ends_step: bool = True,
     ) -> None:
         self.clients, self.slots, self.step, self.phase = clients, slots, step, phase
         self._rates, self._has_gradient = rates, has_gradient
+        # With several optimizers: the elements of this one, bool [P], and whether it is the step's last.
+        self._part, self._ends_step = part, ends_step
 
     @property
     def rates(self) -> Tensor:

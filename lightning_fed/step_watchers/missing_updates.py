@@ -21,7 +21,7 @@ def watch_missing_updates(federation: Any, patches: Patches) -> None:
 
     def check(agree: Callable[[bool], None], ends_round: bool) -> None:
         agree(ends_round)
-        is_due = ends_round and not federation.round
+        is_due = ends_round and not (federation.round or federation.single_step_required_by)  # which checks each step
         if is_due and (clients := [*filter(has_waited, federation.exchange.share_of(federation.cohort).tolist())]):
             warnings.warn(
                 f"Clients {clients[:5]} have computed gradients in the first round, but have not changed their "

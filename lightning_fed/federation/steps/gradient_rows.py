@@ -35,7 +35,8 @@ class GradientRows:
         make_dense(bank.parameters, [optimizer])  # in manual optimization modules may backpropagate by themselves
         stepped = {id(parameter): ascends(group) for group in optimizer.param_groups for parameter in group["params"]}
         self._shared = bank.parameters[: len(bank.shared_layers)]
-        self._found = [parameter.grad is not None and id(parameter) in stepped for parameter in self._shared]
+        self._held = [id(parameter) in stepped for parameter in self._shared]
+        self._found = [parameter.grad is not None and held for parameter, held in zip(self._shared, self._held)]
         self._sizes, self._scale = [layer.size for layer in bank.shared_layers], scale
         self.y = bank.rows.bound.view(num_clients, -1)[:, : bank.num_shared]
         if bank.rows.has_replaced_storage():  # the row stays as it is, because the module may put it back
@@ -56,9 +57,14 @@ class GradientRows:
 
     def has_gradient(self) -> Tensor:
         """Which elements have a gradient, bool ``[S]``."""
-        return torch.cat(
-            [torch.full((size,), has, device=self.g.device) for size, has in zip(self._sizes, self._found)]
-        )
+        return self._mask(self._found)
+
+    def is_held(self) -> Tensor:
+        """Which elements belong to the optimizer, bool ``[S]``."""
+        return self._mask(self._held)
+
+    def _mask(self, of_layers: list[bool]) -> Tensor:
+        return torch.cat([torch.full((size,), has, device=self.g.device) for size, has in zip(self._sizes, of_layers)])
 
     def write_back(self) -> None:
         """Give the parameters their parts of ``g``, as views where possible."""

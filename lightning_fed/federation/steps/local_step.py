@@ -328,8 +328,11 @@ class LocalStep:
         rows = GradientRows(self.bank, optimizer, len(clients), self._pending_loss_scale(optimizer))
         step = part.index // self.module.trainer.accumulate_grad_batches
         phase = self.federation.algorithm.phases[self.joint.phase if self.joint is not None else 0]
+        count = len(self.module.trainer.optimizers)
         local = Local(
-            clients, self._slots(clients), step, phase, lambda: self.bank.rates.to(rows.g.device), rows.has_gradient
+            *(clients, self._slots(clients), step, phase, lambda: self.bank.rates.to(rows.g.device), rows.has_gradient),
+            part=rows.is_held if count > 1 else None,
+            ends_step=self.stepped is None or len(self.stepped) >= count,
         )
         for correct in self._corrections:
             correct(rows.g, rows.y, local)

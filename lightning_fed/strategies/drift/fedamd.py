@@ -63,6 +63,7 @@ class FedAMDStrategy(ServerStrategy):
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         mines = g.new_tensor(self.miners[[*local.clients]])
         self.v[local.slots] += g
+        y = y if local._part is None else y.where(local._part(), self.last_y[local.slots])
         self.last_y[local.slots] = y.where(mines > 0, self.x)
         g.copy_(mines * self.v[local.slots])
 

@@ -51,6 +51,7 @@ class FedHyperCLStrategy(ServerStrategy):
     D: Tensor
     b: Tensor
     u: Tensor
+    _part_of_u: Tensor | float = 0.0  # of the optimizers that have taken the present step so far
     supports_secure_aggregation = True
     _in_gradient = "FedHyper's learned rate"
 
@@ -64,8 +65,11 @@ class FedHyperCLStrategy(ServerStrategy):
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         b = self.b[local.slots]
         g *= b
-        if local.step > 0:
-            u = (-local.rates * g).to(self.D.dtype)
+        if local.step == 0:
+            return
+        u = (-local.rates * g).to(self.D.dtype) + self._part_of_u
+        self._part_of_u = 0.0 if local._ends_step else u
+        if local._ends_step:
             agreement = (u * self.u[local.slots]).sum(dim=1) + 0.1 / len(self.cohort) * (u @ self.D)
             self.b[local.slots] = (b * (1 + agreement.unsqueeze(1)).clamp(max=1.1)).clamp(0.1, 10.0)
             self.u[local.slots] = u
