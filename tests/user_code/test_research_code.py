@@ -192,7 +192,16 @@ class Squeezes(Regression):
         return nn.functional.binary_cross_entropy_with_logits(self.net(x).squeeze(), x[:, 0].sigmoid())
 
 
-@pytest.mark.parametrize("kind", [Scores, Squeezes])
+class FailsInBackward(Regression):
+    """The penalty's gradient is computed before the error."""
+
+    def training_step(self, x, batch_idx):
+        logits = self.net(x) * x
+        loss = nn.functional.cross_entropy(logits.squeeze(), x.argmax(dim=1))
+        return loss + sum(each.square().sum() for each in self.parameters())
+
+
+@pytest.mark.parametrize("kind", [Scores, Squeezes, FailsInBackward])
 @pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
 @pytest.mark.parametrize("clients_per_step", [1, 2])
 def test_a_step_that_fails_on_the_one_sample_that_the_split_leaves_over_is_skipped(kind, strategy, clients_per_step):

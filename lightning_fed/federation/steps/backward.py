@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ from lightning_fed.federation.steps.dense_gradients import make_dense, make_spar
 from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
 from lightning_fed.federation.steps.replicas import average_over_replicas
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule, SharpnessAwareRule
+from lightning_fed.federation.steps.single_samples import backward_or_skip
 
 if TYPE_CHECKING:  # only a second pass needs them
     from lightning_fed.federation.steps.manual_replay import ManualReplay
@@ -205,10 +207,14 @@ class Backward:
         elif self.uses_hooks or self._bank.training.scaler is not None:
             from lightning_fed.sharpness.replay import backward_with_hooks
 
-            backward_with_hooks(self._module, loss)
+            self.or_skip(partial(backward_with_hooks, self._module, loss))
         else:
-            backpropagate(loss)
+            self.or_skip(partial(backpropagate, loss))
         self._finish()
+
+    def or_skip(self, backward: Callable[[], Any]) -> Any:
+        """Run the backward pass of the current minibatch, which is skipped if it has one sample and fails."""
+        return backward_or_skip(self._federation, self.part, backward)
 
     def _recompute(self, window: list[FirstPass]) -> None:
         """Repeat steps and their backward passes at the present row, leaving no other trace."""

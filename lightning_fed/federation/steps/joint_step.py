@@ -245,7 +245,7 @@ class JointStep:
             if local.passes.part.index % trainer.accumulate_grad_batches == 0:  # also what the step has backpropagated
                 self.bank.training.clear_gradients()
             if loss is not None and local.passes.is_plain:
-                backpropagate(loss)
+                local.passes.or_skip(partial(backpropagate, loss))
             elif loss is not None:
                 local.backward(partial(backpropagate, loss, **local.prepare_backward(loss)))
             elif local.passes.has_replicas:

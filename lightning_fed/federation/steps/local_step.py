@@ -292,7 +292,7 @@ class LocalStep:
     def backward(self, backward: Callable[[], Any]) -> Any:
         """Backpropagate the bound client's loss."""
         assert self.bank.bound is not None
-        return self.passes.run(backward, [self.bank.bound])
+        return self.passes.run(partial(self.passes.or_skip, backward), [self.bank.bound])
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Let rules and the algorithm correct the gradients that the optimizer is going to use."""

@@ -18,15 +18,30 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
 
 
+def may_skip(federation: Federation, part: ClientBatch) -> bool:
+    sampler = federation.sampler
+    has_remainder = sampler.sizes[part.client] % sampler.work.batch_size == 1
+    has_trained = part.index or federation.position.previous_step  # else an error may have any cause
+    return bool(has_remainder and has_trained and batch_size_of(part.batch) == 1)
+
+
+def backward_or_skip(federation: Federation, part: ClientBatch, backward: Callable[[], Any]) -> Any:
+    """Run a backward pass; that of ``cross_entropy`` fails after ``squeeze()``. A skipped one leaves no gradient."""
+    if not (federation.bank.module.automatic_optimization and may_skip(federation, part)):
+        return backward()
+    before = [(each, None if each.grad is None else each.grad.clone()) for each in federation.bank.parameters]
+    if results := skipping_remainder(federation, part, lambda: [backward()]):
+        return results[0]
+    for parameter, gradient in before:
+        parameter.grad = gradient
+
+
 def skipping_remainder(federation: Federation, part: ClientBatch, step: Callable[[], Any]) -> Any:
     """Run a step. If it fails on the one sample that a pass leaves over, as after ``squeeze()``, return None."""
     try:
         return step()
     except (RuntimeError, ValueError, IndexError, TypeError, AssertionError) as error:
-        sampler = federation.sampler
-        has_remainder = sampler.sizes[part.client] % sampler.work.batch_size == 1
-        has_trained = part.index or federation.position.previous_step  # else the error may have any cause
-        if not (has_remainder and has_trained and batch_size_of(part.batch) == 1):
+        if not may_skip(federation, part):
             raise
         warnings.warn(
             f"training_step has failed on a client's last minibatch, which has one sample ({type(error).__name__}: "
