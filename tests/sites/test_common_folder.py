@@ -1,7 +1,9 @@
 """What a site has differently from the one that writes the ordinary file comes back from its own file."""
 
+import warnings
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 from lightning_fed.features.sites.common_folder import differing_entries, put_entries
@@ -38,3 +40,15 @@ def test_a_site_gets_its_own_entries_and_the_edits_of_the_common_ones():
         "DataModule": {"mean": 10.0},
         "threshold": 0.7,
     }
+
+
+@pytest.mark.parametrize(
+    ("key", "other", "warns"), [("scaler", 1, True), ("scaler", 0, False), ("hyper_parameters", 1, False)]
+)
+def test_a_site_warns_of_its_own_objects_that_a_client_file_cannot_hold(key, other, warns):
+    sent = []
+    ranks = SimpleNamespace(gather_plain=lambda value: sent.append(value) or sent)
+    differing_entries({key: SimpleNamespace(mean=0)}, ranks, Disk(True, True, [0, 1]))
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        assert differing_entries({key: SimpleNamespace(mean=other)}, ranks, Disk(False, True, [0, 1])) == []
+    assert any(f"this site's {key!r}" in str(each.message) for each in caught) == warns

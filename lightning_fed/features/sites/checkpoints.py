@@ -96,8 +96,7 @@ class SiteWriter(CheckpointWriter):
 
     def write(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         federation, ranks = self.federation, self.federation.ranks
-        may_share = ranks.are_sites and not ranks.is_elastic and federation.sharding.size == 1
-        if may_share and self.disk.count < federation.layout.num_hosts:
+        if ranks.are_sites and not ranks.is_elastic and self.disk.count < federation.layout.num_hosts:
             self._entries = differing_entries(checkpoint, ranks, self.disk)
         super().write(checkpoint, *args, **kwargs)
 

@@ -7,6 +7,7 @@ into the site's client file, so that a site resumes as it would from a folder of
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -45,8 +46,16 @@ def differing_entries(checkpoint: dict[str, Any], ranks: Ranks, disk: Disk) -> E
             digests[path] = digest_of(value) if is_plain_tensor(value) else hashlib.sha256(encode(value)).hexdigest()
     of_writer, differing = ranks.gather_plain(digests if disk.is_writer else {})[disk.writer], []
     for key, name, value in (entries[path] for path in digests if digests[path] != of_writer.get(path)):
-        with suppress(Exception):  # client files are read without unpickling objects
+        try:
             differing.append((key, name, decode(encode(value.clone() if is_plain_tensor(value) else value))))
+        except Exception:  # client files are read without unpickling objects
+            if not key.endswith("hyper_parameters"):  # which resuming does not restore
+                warnings.warn(
+                    f"Sites share the checkpoint folder, and this site's {name or key!r} holds objects other than "
+                    "tensors and plain values, so it would resume with the first site's. Save plain values, or give "
+                    "each site its own `dirpath`.",
+                    stacklevel=1,
+                )
     return differing
 
 

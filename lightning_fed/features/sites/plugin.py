@@ -9,6 +9,7 @@ from lightning_fed.features.sites.data import OwnDataLoading, SiteDataLoading, S
 from lightning_fed.features.sites.evaluation import SiteEvaluation, SiteLoaders, SiteResults
 from lightning_fed.features.sites.extension import Sites
 from lightning_fed.features.sites.setup import SiteSetup
+from lightning_fed.features.sites.step_saves import StepSaves
 from lightning_fed.features.sites.step_stops import StepStops
 from lightning_fed.features.sites.stopping import SiteStop
 from lightning_fed.federation.extension import Extension
@@ -32,4 +33,5 @@ def extensions(strategy: FederatedStrategy) -> list[Extension]:
     if strategy.world_size == 1:
         return []
     federation = strategy.federation
-    return [federation.class_for(Sites)(federation, strategy.fit), SiteStop(federation), StepStops(federation)]
+    sites = federation.class_for(Sites)(federation, strategy.fit)
+    return [sites, SiteStop(federation), StepStops(federation), StepSaves(federation)]
