@@ -33,7 +33,29 @@ COUNTS_BY_HAND = {"two_optimizers": "together", "teacher": True, "updates_teache
 ONE_STEP_OF_FINE_TUNING = {"strategy": "fedloge", "limit_train_batches": 3, "new_clients": 1}
 TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
 STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
+RATE_BY_HAND = {"two_optimizers": "together", "rate_by_loss": True}
 PROGRAMS = {
+    "gradient tracking steps each client with the rate that its manual step has set": (
+        "sites",
+        RATE_BY_HAND | {"strategy": "dproxsgt"},
+    ),
+    "FedAMD says that a round without an optimizer step has trained nothing": (
+        "runs",
+        {"strategy": "fedamd", "seed": 14, "accumulate_grad_batches": 3, "stops_itself": True}
+        | {"argument": ["anchors", 0.1]},
+    ),
+    "a phase finds a frozen parameter that pruning has renamed": (
+        "runs",
+        {"strategy": "fedrep", "encoder": "unfrozen_later", "resets_teacher": True, "pruning": "lottery"},
+    ),
+    "a site that has not stepped saves with the others": (
+        "resumed_sites",
+        {"strategy": "modest", "unequal": 11, "two_optimizers": "together", "accumulates": True, "save_at": 1},
+    ),
+    "the trials of DP-SGD do not change an optimizer's noise": (
+        "resume",
+        {"strategy": "fedavg", "dropout": True, "sample_privacy": True, "noisy_update": True},
+    ),
     "HeteroFL measures synchronized statistics on whole minibatches": ("replicas", STATIC_NORM),
     "an average drops an observer's infinite start": (
         "runs",
@@ -974,6 +996,14 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ),
         ({"decays_in_step": True, "skips": True}, "Clients end a step", True),
         ({"rate_by_loss": True}, "Clients end a step", True),
+        (RATE_BY_HAND, "Clients end a step", True),
+        (RATE_BY_HAND | {"sam": "callback"}, "Clients end a step", True),
+        (
+            {"clients": 5, "data": "loaders", "unequal": 46, "shuffle": True, "participation": True}
+            | {"body": "convolution", "skips": True, "sampler": "generator"},
+            "PowerOfChoice ranks some clients last",
+            True,
+        ),
         (COUNTS_STEPS | {"unequal": 68}, "while this client was idle", True),
         (COUNTS_STEPS, "while this client was idle", False),
         (COUNTS_BY_HAND | {"skips": True}, "while this client was idle", True),
@@ -981,7 +1011,7 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         (UNEQUAL | {"decays_in_step": True}, "Clients end a step", False),
         *(
             (BY_HAND | {key: True, "sam": "callback"}, "Clients end a step", False)
-            for key in ("decays_in_step", "decays_at_last_batch", "rate_by_loss")
+            for key in ("decays_in_step", "decays_at_last_batch")
         ),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"rewritten": "reloads_weights", "extra_state": True, "unequal": 32}, "instead of their own count", True),
@@ -1200,7 +1230,9 @@ def test_a_difference_on_several_ranks_gets_a_warning(worker, check, program, wo
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("options", [{}, {"scales_gradients": True}, {"clients_per_step": 2}, {"sam": "callback"}])
+@pytest.mark.parametrize(
+    "options", [{}, {"scales_gradients": True}, {"clients_per_step": 2}, {"sam": "callback"}, {"sample_privacy": True}]
+)
 def test_freezing_all_that_the_strategy_trains_keeps_the_weights_and_warns(options, in_tmp_path):
     program = {"strategy": "fedpeft", "freezes": True, "argument": ["trains", "*hidden*"], **options}
     run = fit(program, records=False)

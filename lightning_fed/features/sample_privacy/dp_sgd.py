@@ -268,7 +268,8 @@ class DPSGD(Extension):
             if self._has_side_effects or is_tried:
                 with nullcontext() if part.size else untraced(local.module):
                     output = run_for_side_effects(own, batch)
-        loss = LossWithGradients.apply(private, *gradients.parameters)
+                seed_generators(local.seed_of(part), local.device)  # a resumed fit has its trials in other steps
+        loss = LossWithGradients.apply(private, *gradients.parameters).requires_grad_()  # also if all are frozen
         return {**output, "loss": loss} if isinstance(output, Mapping) else loss
 
     def _step_of(self, part: ClientBatch, run: Callable[[Any], Any]) -> Step:

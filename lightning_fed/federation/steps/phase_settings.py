@@ -24,11 +24,12 @@ class PhaseSettings:
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self._federation, self._module, self._phases = federation, module, federation.phases
         self._running: tuple[int, Patches] | None = None  # a phase, and what undoes its settings
+        self._names = [name for name, _ in module.named_parameters()]  # also frozen ones, and as before any pruning
         self._select()
 
     def _select(self) -> None:
         self._rows, named = self._federation.bank.rows, dict(self._federation.bank.named_parameters())
-        self._frozen, names = [], [*{**named, **dict(self._module.named_parameters())}]  # some may be unfrozen later
+        self._frozen, names = [], [*dict.fromkeys([*named, *self._names])]
         for phase in self._phases:
             trained = named.keys() if phase.trains is None else names_like(phase.trains, names, "trains")
             if named.keys().isdisjoint(trained):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from operator import attrgetter
 from typing import Any, Literal, cast
 
@@ -34,7 +34,7 @@ from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
-from lightning_fed.second_pass import Measure, transferred
+from lightning_fed.second_pass import Measure, MissingForward, transferred
 
 
 def of_federation(path: str, says: str = "") -> Any:
@@ -208,12 +208,15 @@ class FederationFacts(FederationProcesses):
 
         Args:
             clients: whom to ask, sorted.
-            function: see :meth:`each_client`.
+            function: see :meth:`each_client`. A client gets NaN if it returns None for all of its minibatches.
             model: which they evaluate, ``[P]``.
         """
         values = torch.zeros(self.num_clients, dtype=torch.float64)
         with self._asking(clients) as (mine, buffers):
-            values[mine] = self.each_client(function, model, mine, buffers).to(values)
+            values[mine] = torch.nan
+            for client in mine:
+                with suppress(MissingForward):
+                    (values[client],) = self.each_client(function, model, [client], buffers).to(values)
         return self.exchange.sum(values).numpy()[clients]
 
     def ask_samples(self, clients: np.ndarray, function: Measure, model: Tensor, batch_size: int) -> list[np.ndarray]:

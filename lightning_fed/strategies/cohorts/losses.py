@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.plan.participation import Course
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import Measure, training_loss
@@ -31,6 +32,11 @@ def losses_of(clients: np.ndarray, course: Course, chosen: int) -> np.ndarray:
     exchange.server_bytes += (len(clients) - chosen) * exchange.message_bytes(strategy.federation.rows)
     exchange.sent_bytes[clients] += 8
     losses: np.ndarray = strategy.ask_clients(clients, training_loss, strategy.x)
+    if np.isnan(losses).any():
+        rank_zero_warn(
+            f"participation={type(strategy.participation).__name__} ranks some clients last, because training_step "
+            "returns NaN for their data, or None for all of their minibatches."
+        )
     return losses
 
 
