@@ -12,7 +12,6 @@ from torch import nn, optim
 from lightning_fed import GossipStrategy
 from lightning_fed.features.sharding.module import is_elementwise
 from lightning_fed.federation.clients.rows import Rows
-from lightning_fed.federation.steps import local_step
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 
 SHAPES = [(9, 7), (9,), (), (30, 11), (5,), (3, 3), (4,)]
@@ -107,6 +106,6 @@ def test_a_fit_uses_the_flat_step_and_ends_with_the_same_bits(monkeypatch):
         return strategy
 
     flat = fit()
-    monkeypatch.setattr(local_step, "flat_step", lambda optimizer, rows: None)
+    monkeypatch.setattr("lightning_fed.federation.steps.flat_step.flat_step", lambda optimizer, rows: None)
     assert flat.fit.joint_step.local.flat is not None
     assert torch.equal(flat.bank.rows.matrix, fit().bank.rows.matrix)

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -22,7 +22,6 @@ from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.steps.backward import Backward
 from lightning_fed.federation.steps.client_rates import common_rates, rates_of
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
-from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import (
@@ -33,6 +32,9 @@ from lightning_fed.federation.steps.single_samples import (
 from lightning_fed.module_state.layer_flags import LayerFlags
 from lightning_fed.module_state.shared_values import parameters_of
 from lightning_fed.second_pass import MissingForward, isolated, without_metrics
+
+if TYPE_CHECKING:  # plain SGD needs none
+    from lightning_fed.federation.steps.flat_step import FlatStep
 
 
 class LocalStep:
@@ -404,6 +406,8 @@ class LocalStep:
             return step
         if isinstance(step, partial) and may_flatten:  # it has no hooks
             if optimizer is not self._tried or (self.flat and not self.flat.is_current()):
+                from lightning_fed.federation.steps.flat_step import flat_step
+
                 self._tried, self.flat = optimizer, flat_step(optimizer, self.bank.rows)
             step = self.flat or step
 
