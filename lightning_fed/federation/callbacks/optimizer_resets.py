@@ -41,7 +41,7 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
                 optimizer.state = max(reversed(states), key=len)
             shown: State = optimizer.state
             aside = [{key: state[key] for key in kept if key in state} for state in states]
-            watched.append((optimizer, states, present, shown, aside, norms_of(shown)))
+            watched.append((optimizer, states, present, shown, aside, norms_of(shown), optimizer.param_groups))
         was_in_hook, is_in_hook, swaps = is_in_hook, True, training.swaps
         is_left_alone = was_in_hook or is_private or federation.bank.bound is not None
         try:
@@ -51,8 +51,13 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
             is_in_hook = was_in_hook
         if training.swaps != swaps:  # the hook has called the strategy, whose changes are no reset
             return result
-        for optimizer, states, present, shown, aside, norms in watched:
+        for optimizer, states, present, shown, aside, norms, groups in watched:
             is_cleared = not optimizer.state and (bool(norms) or optimizer.state is not shown)
+            if is_cleared and any(norms.values()) and optimizer.param_groups is not groups:
+                rank_zero_warn(
+                    "An epoch hook has loaded an optimizer's state_dict without momentum, which resets all clients' "
+                    "optimizers. A checkpoint's optimizer_states has none; to restore it, resume with ckpt_path."
+                )
             if pass_on(norms, optimizer.state, states, is_cleared) and not is_only_state:
                 rank_zero_warn(
                     "An epoch hook has changed the optimizer's state, which reaches at most one client unless it "

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.training_states import TrainingStates
+
 WAY_OUT = "Leave it unchanged, or set checkpoint['optimizer_states'] = [] to reset all client optimizers."
 
 
@@ -53,3 +56,12 @@ def unguard(checkpoint: dict[str, Any], num_optimizers: int) -> bool:
     for optimizer in checkpoint["optimizer_states"]:
         optimizer["state"] = {}
     return any(are_kept)
+
+
+def warn_of_kept_states(training: TrainingStates) -> None:
+    """User code has loaded a checkpoint's ``optimizer_states`` into a running fit."""
+    if any(map(any, training.all_states())):
+        rank_zero_warn(
+            "load_optimizer_state_dict has restored only the hyperparameters, and clients keep their present momentum. "
+            "To go back to a checkpoint's optimizer states, resume with trainer.fit(ckpt_path=...)."
+        )

@@ -290,7 +290,7 @@ class Checkpointing:
 
     def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
         """Restore their hyperparameters, and the rest of what the clients need to go on training."""
-        from lightning_fed.federation.checkpoints.optimizer_states import unguard
+        from lightning_fed.federation.checkpoints.optimizer_states import unguard, warn_of_kept_states
         from lightning_fed.federation.checkpoints.restoring import freeze_omitted, restore_training
 
         trainer = self.fit.joint_step.module.trainer
@@ -322,6 +322,8 @@ class Checkpointing:
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
+        else:
+            warn_of_kept_states(self.federation.bank.training)
 
     def _warn_of_missing_clients(self, resume: FederationCheckpoint) -> None:
         resume.warn_of_missing_clients(self.federation)
