@@ -32,11 +32,10 @@ VALUES = {
     "DIFF2Strategy": {"smoothness": [1.0]},
 }
 NOT_VARIED = {
-    "has another axis": "availability buffer_size compressor error_feedback mu num_aggregators sample_size",
+    "has another axis": "availability buffer_size compressor error_feedback mu num_aggregators proximal sample_size",
     "has an axis for all personalized strategies": "new_clients personalize_every",
     "names a part of the user's module or minibatch": "encoder head label_key",
     "needs one entry per client": "client_ranks",
-    "is a user's operator": "proximal",
 }
 BASES = fed.FederatedStrategy, fed.ServerStrategy, fed.GossipStrategy  # whose arguments have axes of their own
 OTHERS = {name for base in BASES for name in inspect.signature(base).parameters} - {"compressor", "gamma", "start"}

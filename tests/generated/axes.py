@@ -114,6 +114,7 @@ def draw(seed, number):
     p.flags(shares_hooks=0.03)
     longer = ["grows", "batch_size"] * (p.get("scheduler") != "one_cycle")  # which overruns in plain Lightning too
     p.maybe("curriculum", 0.6 * ("reload_dataloaders_every_n_epochs" in p), "shrinks", "labels", *longer)
+    p.flags(proximal=0.5 * (p["strategy"] in ("dsgt", "dproxsgt", "cdproxsgt")))
     return dict(p)
 
 

@@ -49,7 +49,7 @@ VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # What plain Lightning lacks, or defines differently: the federation's options, random numbers and weight averaging.
 NOT_ALONE = (
     *OF_STRATEGY,
-    *("argument", "privacy", "sample_privacy"),
+    *("argument", "privacy", "sample_privacy", "proximal"),
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
@@ -146,7 +146,7 @@ def without_observed_steps(p):
     p = without(p, *["scheduler", "schedule_by", "frequency"] * (p.get("scheduler") in PER_STEP))
     if p["strategy"] in ("fedavg", "dfedsam", "gossip", "modest"):
         return p
-    return without(p, *OF_STRATEGY, "argument", "compressor") | {"strategy": "fedavg"}
+    return without(p, *OF_STRATEGY, "argument", "compressor", "proximal") | {"strategy": "fedavg"}
 
 
 def reorders_in_second_fit(p):

@@ -15,6 +15,7 @@ from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
+from lightning_fed.proximal import L1Norm
 from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS, UpdatesTeacher
 from tests.generated.problem import max_epochs, num_clients
 from tests.generated.rewrites import CALLBACKS
@@ -83,6 +84,7 @@ def strategy_options(p):
         "per_client": lambda: {"1": work if p["per_client"] == "work" else {"lr_scale": 0.5}},
         "participation": lambda: participation(p),
         "clock": lambda: fed.VirtualClock(fed.LogNormal(0.1, 0.5)),
+        "proximal": lambda: L1Norm(0.05),
         "robust": CoordinateMedian,
         "attack": lambda: SignFlip([0]),
         "privacy": lambda: fed.UserLevelPrivacy(0.5, 0.01, 1e-3, secret_seed=1, **USER_PRIVACY[p["privacy"]]),

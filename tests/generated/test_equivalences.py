@@ -30,6 +30,45 @@ def test_two_optimizers_that_step_together_equal_one(strategy):
     assert not any("have not changed their weights" in text for text in run.warnings)
 
 
+@pytest.mark.parametrize(
+    "program",
+    [
+        {"strategy": "dproxsgt", "proximal": True},
+        {"strategy": "dproxsgt", "proximal": True, "scheduler": "warm_up"},
+        {"strategy": "dadao", "scheduler": "warm_up"},
+        {"strategy": "beer", "grokfast": True},
+    ],
+    ids=lambda program: " ".join([program["strategy"], *list(program)[1:]]),
+)
+def test_so_do_they_with_further_options(program):
+    assert_same(UNEQUAL | program | {"two_optimizers": "together"}, UNEQUAL | program)
+
+
+def test_a_proximal_step_leaves_a_frozen_layer_alone():
+    p = {"strategy": "dsgt", "proximal": True, "encoder": "unfrozen_later", "finetuning": True, "max_epochs": 1}
+    run = fit(p, records=False)
+    assert_close(run.weights["net.encoder.weight"], run.initial_weights["net.encoder.weight"], rtol=0, atol=1e-12)
+
+
+def test_fedsmoo_updates_the_dual_of_each_toggled_optimizer_once():
+    """One step adds e - s, where e has the length rho for each optimizer."""
+
+    def state_after(epochs):
+        found = {}
+
+        def read(trainer, *_):
+            strategy = trainer.strategy
+            found.update(mu=strategy.mu_i.clone(), s=strategy.s.clone())
+            found["head"] = sum(each.numel() for each in trainer.lightning_module.net.head.parameters())
+
+        fit({"strategy": "fedsmoo", "two_optimizers": "in_turn", "local_steps": 1, "max_epochs": epochs}, then=read)
+        return found
+
+    before, after = state_after(1), state_after(2)
+    for e in (after["mu"] - before["mu"] + before["s"]).tensor_split([-before["head"]], dim=1):
+        assert e.norm(dim=1).tolist() == pytest.approx([0.1] * 4, abs=1e-9)
+
+
 @pytest.mark.parametrize("optimizer", [{}, {"optimizer": "momentum"}], ids=["plain", "momentum"])
 def test_fednova_normalizes_by_the_steps_that_a_stopped_round_has_taken(optimizer):
     p = UNEQUAL | optimizer | {"strategy": "fednova"}

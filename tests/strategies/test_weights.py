@@ -191,6 +191,16 @@ def test_feddisco_gives_no_negative_weight() -> None:
     np.testing.assert_allclose(weights, [0, 0.85])
 
 
+def test_fedce_warns_of_negative_losses() -> None:
+    class Negative(Classifier):
+        def training_step(self, *args: Any) -> torch.Tensor:
+            return super().training_step(*args) - 10
+
+    strategy = FedAvgStrategy(weighting=FedCE(), num_clients=3)
+    with pytest.warns(UserWarning, match="negative loss"):
+        silent_trainer(strategy, max_epochs=1).fit(Negative(), *loaders(clients(3)))
+
+
 def test_fedce_leaves_a_client_out_of_the_mean_and_not_of_the_server_optimizers_model() -> None:
     def losses(**options: Any) -> np.ndarray:
         torch.manual_seed(0)

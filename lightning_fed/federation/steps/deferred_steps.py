@@ -49,7 +49,7 @@ class DeferredSteps(ManualSteps):
             )
         self._gradients = {}
         with self._guards:
-            for callback in self._of_common_state():
+            for callback in self._entrywise():
                 self._guards.enter_context(Patch(callback, "on_before_optimizer_step", self._defer_hook))
             output = self.local.training_step(step, *args, **kwargs)
         self.require_single_steps(self._name)
@@ -110,7 +110,7 @@ class DeferredSteps(ManualSteps):
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:
-            for callback in self._of_common_state() if optimizer in self._hooked else ():
+            for callback in self._entrywise() if optimizer in self._hooked else ():
                 with Patch(self._progress.total, "completed", self._hooked[optimizer]):
                     callback.on_before_optimizer_step(self.module.trainer, self.module, optimizer)
             with self.bank.training.entries.watch(optimizer):
@@ -119,11 +119,10 @@ class DeferredSteps(ManualSteps):
     def _defer_hook(self, trainer: Any, module: LightningModule, optimizer: Optimizer) -> None:
         self._hooked[optimizer] = trainer.global_step
 
-    def _of_common_state(self) -> list[EntrywiseCallback]:
-        """The callbacks whose state is in an optimizer that all clients share. They act on the exchanged gradient."""
+    def _entrywise(self) -> list[EntrywiseCallback]:
+        """These act on the exchanged gradient, as under automatic optimization."""
         callbacks: list[Any] = self.module.trainer.callbacks  # type: ignore[attr-defined]
-        is_common = self.local.federation.algorithm.one_model
-        return [each for each in callbacks if is_common and isinstance(each, EntrywiseCallback)]
+        return [each for each in callbacks if isinstance(each, EntrywiseCallback)]
 
 
 def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:

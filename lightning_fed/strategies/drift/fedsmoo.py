@@ -63,13 +63,16 @@ class AgreedAscent(SharpnessAwareRule):
         slots = [fed.bank.slot(client) for client in gradient.clients]
         loss_scale = fed.bank.training.scaler.get_scale() if fed.bank.training.scaler is not None else 1.0
         duals = (fed.mu_i[slots] + fed.s) * loss_scale
-        for w, dual in zip(gradient.parameters, duals.split([layer.size for layer in fed.federation.layers], dim=1)):
+        s, sizes = fed.s.clone(), [layer.size for layer in fed.federation.layers]
+        for w, dual, s_w in zip(gradient.parameters, duals.split(sizes, dim=1), s.split(sizes)):
             if w.grad is not None:
                 w.grad -= dual.view_as(w.grad)
+            elif not w.requires_grad:  # another optimizer's, whose own backward pass subtracts it
+                s_w.zero_()
 
         def recompute() -> None:
             e = (gradient.row - y).view(len(slots), -1)[:, : len(fed.s)]
-            fed.mu_i[slots] += e - fed.s
+            fed.mu_i[slots] += e - s
             gradient.recompute()
 
         super().after_backward(replace(gradient, recompute=recompute))

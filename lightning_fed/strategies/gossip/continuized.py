@@ -13,6 +13,7 @@ from torch import Tensor
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
+from lightning_fed.federation.rounds.learning_rates import mean_rates, per_element
 from lightning_fed.federation.rounds.momentum import check_sgd
 from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.strategies.gossip.dadao_constants import Constants
@@ -82,7 +83,7 @@ class ContinuizedStrategy(EventGossipStrategy):
 
     def gradients(self, rows: Tensor) -> dict[int, Tensor]:
         """The gradients of the round's SGD steps, by row number; dropped clients have none."""
-        points, rates = self._points(), self.bank.rates
+        points, rates = self._points(), per_element(self.federation, mean_rates(self.federation, self.cohort))
         slots = self.federation.contributing_slots
         return {slot: (points[slot].to(rows) - rows[slot]).to(self.v) / rates for slot in slots}
 

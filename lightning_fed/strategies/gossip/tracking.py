@@ -18,6 +18,7 @@ from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.exchange.error_feedback import all_finite
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.federation.rounds.learning_rates import mean_rates
 from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.proximal import ProximalOperator
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
@@ -144,11 +145,12 @@ class TrackingStrategy(GossipStrategy):
             self.gossip(rows, exchange, self.round - self.skipped)
 
     def _apply_proximal(self, rows: Tensor) -> None:
-        """prox with each parameter's own learning rate, on the rows after the optimizers' step."""
+        """prox with the rate of each parameter's step, on the rows after that step."""
         if self.proximal is None:
             return
-        groups = self.optimizers[0].param_groups
-        rates = {id(parameter): group["lr"] for group in groups for parameter in group["params"]}
+        groups = (group for optimizer in self.bank.training.optimizers for group in optimizer.param_groups)
+        applied = zip(groups, mean_rates(self.federation, self.cohort))
+        rates = {id(each): rate for group, rate in applied for each in group["params"] if each.requires_grad}
         start = 0
         for parameter in self.bank.parameters:
             stop = start + parameter.numel()

@@ -72,6 +72,8 @@ class FedCE(ClientWeights):
             except MissingForward:
                 warnings.warn("training_step skips all data of a client, whose loss FedCE takes as 0.", stacklevel=1)
         self.history[3] = federation.exchange.gather_rows(losses)
+        if (self.history[3] < 0).any():
+            warnings.warn("FedCE takes a negative loss as 0. Add a constant that makes it positive.", stacklevel=1)
 
 
 def cosines_with_others(products: np.ndarray, weights: np.ndarray) -> np.ndarray:
