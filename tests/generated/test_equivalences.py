@@ -37,6 +37,7 @@ def test_two_optimizers_that_step_together_equal_one(strategy):
         {"strategy": "dproxsgt", "proximal": True, "scheduler": "warm_up"},
         {"strategy": "dadao", "scheduler": "warm_up"},
         {"strategy": "beer", "grokfast": True},
+        {"strategy": "econtrol", "gradient_callback": "orthogonal"},
     ],
     ids=lambda program: " ".join([program["strategy"], *list(program)[1:]]),
 )

@@ -9,9 +9,10 @@ from torch.optim import Optimizer
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.gradients.gradient_order import GradientCallback, gradients
 from lightning_fed.checks import check_flags
+from lightning_fed.federation.steps.hooks_in_use import GradientFilter
 
 
-class OrthogonalGradient(GradientCallback):
+class OrthogonalGradient(GradientCallback, GradientFilter):
     """Makes each gradient orthogonal to its parameter, before clipping and the optimizer step.
 
     The projection ``g_perp = g - <w, g> / <w, w> w`` is applied per tensor and prevents unbounded growth of the logits.

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.steps.direct_calls import call_closure
-from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
+from lightning_fed.federation.steps.hooks_in_use import GradientFilter
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.module_state.shared_values import parameters_of
@@ -49,7 +49,7 @@ class DeferredSteps(ManualSteps):
             )
         self._gradients = {}
         with self._guards:
-            for callback in self._entrywise():
+            for callback in self._filters():
                 self._guards.enter_context(Patch(callback, "on_before_optimizer_step", self._defer_hook))
             output = self.local.training_step(step, *args, **kwargs)
         self.require_single_steps(self._name)
@@ -110,7 +110,7 @@ class DeferredSteps(ManualSteps):
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:
-            for callback in self._entrywise() if optimizer in self._hooked else ():
+            for callback in self._filters() if optimizer in self._hooked else ():
                 with Patch(self._progress.total, "completed", self._hooked[optimizer]):
                     callback.on_before_optimizer_step(self.module.trainer, self.module, optimizer)
             with self.bank.training.entries.watch(optimizer):
@@ -119,10 +119,10 @@ class DeferredSteps(ManualSteps):
     def _defer_hook(self, trainer: Any, module: LightningModule, optimizer: Optimizer) -> None:
         self._hooked[optimizer] = trainer.global_step
 
-    def _entrywise(self) -> list[EntrywiseCallback]:
+    def _filters(self) -> list[GradientFilter]:
         """These act on the exchanged gradient, as under automatic optimization."""
         callbacks: list[Any] = self.module.trainer.callbacks  # type: ignore[attr-defined]
-        return [each for each in callbacks if isinstance(each, EntrywiseCallback)]
+        return [each for each in callbacks if isinstance(each, GradientFilter)]
 
 
 def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:

@@ -37,8 +37,12 @@ class EngineCallback(Callback):
     """
 
 
-class EntrywiseCallback(Callback):
-    """A callback whose ``on_before_optimizer_step`` changes gradients entry by entry.
+class GradientFilter(Callback):
+    """Its ``on_before_optimizer_step`` changes gradients; if clients exchange those, it gets the result."""
+
+
+class EntrywiseCallback(GradientFilter):
+    """A filter that works entry by entry.
 
     So it serves a group of M clients as well, whose parameters and gradients are ``[M, *shape]``. What it remembers it
     keeps in ``optimizer.state`` under a name, as numbers and tensors of a parameter's shape in dicts and lists: there
