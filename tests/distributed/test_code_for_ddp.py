@@ -127,6 +127,39 @@ def test_a_validation_hook_may_log_training_outputs_that_an_idle_rank_lacks():
     assert [metrics for metrics, _, _ in run_ranks(2, fit, LogsAfterValidation, {"cohort_size": 1})] == [alone] * 2
 
 
+class ReturnsParts(Net):
+    def training_step(self, batch, batch_idx):
+        return {"loss": super().training_step(batch, batch_idx), "parts": {"size": batch[0][0, 0].double()}}
+
+
+class LogsParts(Callback):
+    def __init__(self, checks):
+        self.checks, self.steps = checks, []
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        for name, value in (outputs.get("parts", {}) if self.checks else outputs["parts"]).items():
+            module.log(name, value, on_epoch=True, sync_dist=True, batch_size=1)
+            module.log("total", value, on_step=False, on_epoch=True, reduce_fx=torch.sum, sync_dist=True)
+
+    def on_train_batch_start(self, trainer, *_):
+        self.steps.append(float(trainer.callback_metrics.get("size_step", 0)))
+
+
+def fit_with_synced_logs(checks, lengths):
+    """Client k has that many minibatches, with the value k + 1."""
+    sets = (TensorDataset(torch.full((2 * n, FEATURES), k + 1.0), torch.zeros(2 * n).long()) for k, n in lengths)
+    callback = LogsParts(checks)
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2), 2, max_epochs=1, callbacks=[callback])
+    trainer.fit(ReturnsParts(), ClientLoaders([DataLoader(each, 2) for each in sets]))
+    return callback.steps[1:], float(trainer.callback_metrics["size_epoch"]), float(trainer.callback_metrics["total"])
+
+
+@pytest.mark.parametrize("checks", [True, False], ids=["idle rank logs nothing", "idle rank logs earlier outputs"])
+@pytest.mark.parametrize(("lengths", "steps", "total"), [((3, 1), [1.5, 1], 5), ((1, 3), [1.5, 2], 7)])
+def test_a_callbacks_synchronized_logs_cover_the_ranks_with_work(checks, lengths, steps, total):
+    assert run_ranks(2, fit_with_synced_logs, checks, [*enumerate(lengths)]) == [(steps, total / 4, total)] * 2
+
+
 class CreatesInStep(Net):
     def training_step(self, batch, batch_idx):
         if batch_idx == 0:

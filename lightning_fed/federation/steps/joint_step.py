@@ -74,7 +74,7 @@ class JointStep:
             self._last_batches.install(patches)
         loop = self._trainer.fit_loop.epoch_loop
         if self._idle_ranks is not None:
-            self._idle_ranks.install(patches)
+            self._idle_ranks.install(patches, self.hooks.callbacks)
         patches.wrap(loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
