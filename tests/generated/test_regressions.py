@@ -1277,3 +1277,18 @@ def test_sites_resume_a_stopped_epoch_that_has_no_score_for_the_scheduler(worker
     p = {"strategy": "hyperfl", "scheduler": "plateau", "max_steps": 5, "save": "shorter_fit"}
     verdict = worker.check(p, ["resumed_sites"])["resumed_sites"]
     assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [({"accumulates": True, "save": "step"}, True), ({"save": "step"}, False), ({"accumulates": True}, False)],
+)
+def test_sites_warn_that_varying_manual_steps_can_part_their_saves(options, warns, tmp_path):
+    p = {"strategy": "fedavg", "two_optimizers": "together", "clients": 2, "data": "loaders", "save_at": 2}
+    found = run_ranks(2, warnings_of_saving_fit, p | {"sites": True, "devices": 2} | options, tmp_path)
+    assert [any("which each site counts itself" in text for text in each) for each in found] == [warns] * 2
+
+
+def warnings_of_saving_fit(p, folder):
+    return fit(p, saves=True, records=False, folder=folder).warnings
