@@ -34,7 +34,7 @@ NOT_DRAWN = {
     "needs a GPU or several machines": "accelerator num_nodes benchmark parallel_devices process_group_backend",
     "depends on the wall clock": "max_time timeout",
     "has no effect on a fit": "limit_test_batches limit_predict_batches default_root_dir",
-    "is deprecated (tests/compat)": "compressor method proximal",
+    "is deprecated (tests/compat)": "compressor method",
     "needs an online service": "model_registry",
     "overrides or forbids most other drawn options": "fast_dev_run barebones",
     "takes a user's implementation of a Lightning interface": "plugins cluster_environment checkpoint_io",
