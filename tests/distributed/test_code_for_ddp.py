@@ -140,6 +140,9 @@ class LogsParts(Callback):
         for name, value in (outputs.get("parts", {}) if self.checks else outputs["parts"]).items():
             module.log(name, value, on_epoch=True, sync_dist=True, batch_size=1)
             module.log("total", value, on_step=False, on_epoch=True, reduce_fx=torch.sum, sync_dist=True)
+            if batch_idx:  # a rank is idle
+                module.log("late", value, sync_dist=True)
+                assert trainer.callback_metrics["late"] == value
 
     def on_train_batch_start(self, trainer, *_):
         self.steps.append(float(trainer.callback_metrics.get("size_step", 0)))

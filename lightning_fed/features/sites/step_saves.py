@@ -45,7 +45,7 @@ class StepSaves(Extension):
     def _should_skip(self, callback: ModelCheckpoint, skip: Callable[[Trainer], bool], trainer: Trainer) -> bool:
         """Sites do not wait for each other at the end of a batch."""
         module = trainer.lightning_module
-        if not (module.automatic_optimization or module._current_fx_name == "on_train_batch_end"):
+        if not module.automatic_optimization and module._current_fx_name in ("on_validation_end", "on_train_epoch_end"):
             is_saved = callback._last_global_step_saved == trainer.global_step
             if not all(self.federation.ranks.gather_plain(is_saved)) and is_saved:
                 callback._last_global_step_saved = -1

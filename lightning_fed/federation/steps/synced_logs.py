@@ -18,6 +18,7 @@ from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.module_state.shared_values import is_users
 
 Call = tuple[str, Tensor, dict[str, Any]]  # the name, the value and the options of a log
+HELD = "held back"  # stands for the hook in the keys of Lightning's results
 FLAGS = "prog_bar", "logger", "on_step", "on_epoch", "add_dataloader_idx", "enable_graph", "sync_dist"
 
 
@@ -50,6 +51,8 @@ class SyncedLogs:
         calls: list[Call] = []
         with Patch(results, "log", partial(hold_back, calls, results.log)):
             answer = hook(*args, **kwargs)
+        for key in [key for key in results if key.startswith(HELD)]:
+            del results[key]
         for name, value, options in self._paired(calls, is_idle):
             results.log(END, name, value, **options)
         return answer
@@ -77,12 +80,12 @@ class SyncedLogs:
 
 
 def hold_back(calls: list[Call], log: Callable[..., None], hook: str, name: str, value: Any, **options: Any) -> None:
-    """Stands for Lightning's ``log``, and keeps the calls that would wait for all ranks."""
+    """Keep a call of Lightning's ``log`` that would wait for all ranks, and meanwhile log this rank's value."""
     waits = options.get("sync_dist") and not options["rank_zero_only"] and options["sync_dist_group"] is None
     if waits and isinstance(value, Tensor):
         calls.append((name, value, options))
-    else:
-        log(hook, name, value, **options)
+        hook, options = HELD, options | {"sync_dist": False}
+    log(hook, name, value, **options)
 
 
 def plain(name: str, value: Tensor, options: dict[str, Any]) -> list[Any]:
