@@ -24,6 +24,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.isolation.sandbox import written_files
 from lightning_fed.module_state.generators import is_generator, position_of, set_position
+from lightning_fed.module_state.objects import has_dict
 from lightning_fed.module_state.shared_values import (
     MAX_ENTRIES,
     MAX_VALUES,
@@ -226,7 +227,7 @@ def slot_of(parent: Any, position: int, name: Name, value: Any) -> Slot | None:
         return (parent.__closure__ or ())[parent.__code__.co_freevars.index(key)], "cell_contents"
     if isinstance(parent, FunctionType) and kind == "the global":
         return vars(parent.__globals__[owner]) if owner else parent.__globals__, key
-    store = vars(parent) if type(parent).__dictoffset__ else {}
+    store = vars(parent) if has_dict(type(parent)) else {}
     return (store, key) if store.get(key, ABSENT) is value else None
 
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from torchmetrics import Metric, MetricCollection
 
 from lightning_fed.module_state.generators import is_generator, position_bytes, position_of, set_position
+from lightning_fed.module_state.objects import has_dict
 from lightning_fed.module_state.references import contents_of, is_unchanged
 from lightning_fed.module_state.shared_values import HOLDERS, is_users, reachable
 
@@ -98,7 +99,7 @@ class OutsideState:
         elif isinstance(value, type):
             for owner in (each for each in value.__mro__ if is_users(each.__module__) and self._claim(each.__mro__)):
                 self.watches.append(Watch(owner.__name__, vars(owner).copy, partial(undo_in_class, owner)))
-        elif type(value).__dictoffset__ and is_users_object(value) and self._claim(vars(value)):
+        elif has_dict(type(value)) and is_users_object(value) and self._claim(vars(value)):
             self.watches.append(watch_of_names(name, vars(value)))
 
     def _add_function(self, function: FunctionType) -> None:

@@ -37,6 +37,7 @@ from lightning_fed.module_state.objects import (
     RESOURCES,
     attributes_of,
     closure_of,
+    has_dict,
     is_ours,
     is_plain_class,
     walk,
@@ -240,7 +241,7 @@ def references(name: Name, value: Any) -> Found:
 
 def held_by(name: Name, value: Any) -> Found:
     """An object's attributes and class; of a library's object only those that lead back to user code."""
-    if not type(value).__dictoffset__:
+    if not has_dict(type(value)):
         return
     if isinstance(value, nn.Module):
         for child, layer in value._modules.items():

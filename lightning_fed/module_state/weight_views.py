@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.objects import is_ours, is_plain_object, parts_in
+from lightning_fed.module_state.objects import has_dict, is_ours, is_plain_object, parts_in
 
 ENTRIES = 16  # of a collection that are examined
 OF_TORCH = {*vars(nn.Module())}
@@ -46,7 +46,7 @@ def is_searched(part: Any) -> bool:
     """Whether it is a short collection, or a helper such as one that keeps a moving average."""
     if type(part) in (dict, list, tuple):  # a subclass may have no length
         return 0 < len(part) <= ENTRIES
-    return bool(type(part).__dictoffset__) and is_plain_object(part) and not is_ours(type(part))
+    return has_dict(type(part)) and is_plain_object(part) and not is_ours(type(part))
 
 
 def separate_views(module: nn.Module, replaced: Sequence[Tensor]) -> None:
