@@ -35,6 +35,10 @@ TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bo
 STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
 RATE_BY_HAND = {"two_optimizers": "together", "rate_by_loss": True}
 PROGRAMS = {
+    "a held-out client's frozen copy stays out of the model": (
+        "moved",
+        {"strategy": "fedper", "overfit_batches": 2, "new_clients": 1, "copies_to_target": True},
+    ),
     "gradient tracking steps each client with the rate that its manual step has set": (
         "sites",
         RATE_BY_HAND | {"strategy": "dproxsgt"},
@@ -1292,3 +1296,10 @@ def test_sites_warn_that_varying_manual_steps_can_part_their_saves(options, warn
 
 def warnings_of_saving_fit(p, folder):
     return fit(p, saves=True, records=False, folder=folder).warnings
+
+
+@pytest.mark.integration
+def test_an_epoch_hook_may_write_weights_after_a_stopped_round_of_dp_sgd(in_tmp_path):
+    p = {"strategy": "fedavg", "drop_last": True, "optimizer": "adamw", "max_steps": 3, "sample_privacy": True}
+    p |= {"reads_logs": True, "save": "shorter_fit"}
+    assert_close(fit(p, saves=True).weights, fit(p).weights, rtol=0, atol=0)

@@ -272,6 +272,7 @@ class CombinedValues:
         combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
             values = [flags[name]] if name in flags else self._changed_first(name)
+            values = [self._begin[name]] if place.is_frozen else values  # without a mean, only held-out clients differ
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:

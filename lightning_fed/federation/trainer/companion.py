@@ -260,7 +260,8 @@ class Companion(EngineCallback):
                 federation.sources.close(federation.round, federation.joint_index)
         else:
             stops = trainer.should_stop and trainer.fit_loop._can_stop_early
-            cut_round(federation, is_last=stops or 0 < trainer.max_steps <= trainer.global_step)
+            with self.fit.between_steps.engine_at_work():
+                cut_round(federation, is_last=stops or 0 < trainer.max_steps <= trainer.global_step)
         self.fit.between_steps.end_epoch()
 
     def _start_validation(self, trainer: Trainer, run_hooks: Callable[[], None]) -> None:
