@@ -1303,3 +1303,20 @@ def test_an_epoch_hook_may_write_weights_after_a_stopped_round_of_dp_sgd(in_tmp_
     p = {"strategy": "fedavg", "drop_last": True, "optimizer": "adamw", "max_steps": 3, "sample_privacy": True}
     p |= {"reads_logs": True, "save": "shorter_fit"}
     assert_close(fit(p, saves=True).weights, fit(p).weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("steps_scheduler", [False, True])
+def test_dp_sgd_changes_the_rate_once_per_step(steps_scheduler, in_tmp_path):
+    """The step runs once more for each trial, and for each sample that is not vectorized."""
+
+    def training_step(self, batch, batch_idx):
+        self.lr_schedulers().step()
+        return original(self, batch, batch_idx)
+
+    rates, original = [], Classifier.training_step
+    p = {"strategy": "fedavg", "max_epochs": 1}
+    p |= {"scheduler": "epochs"} if steps_scheduler else {"decays_in_step": True}
+    with mock.patch.object(Classifier, "training_step", training_step if steps_scheduler else original):
+        for privacy in ({}, {"sample_privacy": True}):
+            fit(p | privacy, then=lambda trainer, *_: rates.append(trainer.optimizers[0].param_groups[0]["lr"]))
+    assert rates == pytest.approx([0.1 * (0.6**4 if steps_scheduler else 0.95**3)] * 2)

@@ -18,7 +18,7 @@ from lightning_fed.module_state.snapshot import Snapshot, Usage
 
 
 class StepState(Snapshot):
-    """A snapshot of the module without its parameters, the user's callbacks and the data module's attributes.
+    """A snapshot of the module without its parameters, the user's callbacks, the data module and the schedule.
 
     Attributes:
         generators: the random generators among them, and the given ones.
@@ -38,11 +38,27 @@ class StepState(Snapshot):
         self.generators = [*generators, *(generator for generator, _ in self._generators)]
         self.was_changed, self._device, self._hooks = False, module.device, trainer.strategy.federation.bank.own.hooks
         self._marks = [mark(tensor) for tensor, *_ in self._tensors]
+        self._local = local = trainer.strategy.fit.joint_step.local
+        self._schedule = self._settings()
+        self._restorers = local.bank.training.entries.restorer(), local.schedulers.restorer()
+
+    def _settings(self) -> list[Any]:
+        """The optimizers' hyperparameters and the schedulers' positions."""
+        groups = self._local.bank.training.entries.hyperparameters()
+        values = [group[key] for group, keys in groups for key in sorted(keys) if key != "params"]
+        values += [attributes.get("last_epoch") for attributes, _ in self._local.schedulers.attributes()]
+        return [mark(each) if torch.is_tensor(each) else each for each in values]
+
+    def restore(self) -> None:
+        super().restore()
+        for restore in self._restorers:
+            restore()
 
     def differs(self) -> bool:
         """Whether something has changed since the snapshot; never waits for a GPU."""
         return (
             not self.is_current()
+            or self._schedule != self._settings()
             or self._marks != [mark(tensor) for tensor, *_ in self._tensors]
             or any(old is not None and old.is_cpu and not torch.equal(now, old) for _, now, old, _ in self._tensors)
             or any(now.tobytes() != old.tobytes() for now, old, _ in self._arrays)
