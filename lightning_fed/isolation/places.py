@@ -227,7 +227,7 @@ def slot_of(parent: Any, position: int, name: Name, value: Any) -> Slot | None:
         return (parent.__closure__ or ())[parent.__code__.co_freevars.index(key)], "cell_contents"
     if isinstance(parent, FunctionType) and kind == "the global":
         return vars(parent.__globals__[owner]) if owner else parent.__globals__, key
-    store = vars(parent) if has_dict(type(parent)) else {}
+    store = vars(parent) if has_dict(parent) else {}
     return (store, key) if store.get(key, ABSENT) is value else None
 
 

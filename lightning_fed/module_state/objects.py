@@ -43,9 +43,14 @@ OF_OPTIMIZERS = {
 }
 
 
+def has_dict(value: Any) -> bool:
+    """Whether ``vars`` accepts an object. A ``TypeVar`` has a dictionary, but does not show it."""
+    kind: Any = type(value)
+    return _shows_dict(kind)
+
+
 @lru_cache(maxsize=1024)
-def has_dict(kind: Any) -> bool:
-    """Whether ``vars`` accepts the instances of a class. A ``TypeVar`` has a dictionary, but does not show it."""
+def _shows_dict(kind: Any) -> bool:
     return bool(kind.__dictoffset__) and any("__dict__" in vars(base) for base in kind.__mro__)
 
 
@@ -61,7 +66,7 @@ class Slots(MutableMapping[str, Any]):
 
     def __init__(self, owner: Any) -> None:
         kind: Any = type(owner)
-        self._owner, self._slots, self._others = owner, slots_of(kind), vars(owner) if has_dict(kind) else {}
+        self._owner, self._slots, self._others = owner, slots_of(kind), vars(owner) if _shows_dict(kind) else {}
 
     def __getitem__(self, key: str) -> Any:
         with suppress(AttributeError):
@@ -104,7 +109,7 @@ def is_plain_class(kind: Any) -> bool:
     if not any(map(is_ours, bases)):  # Lightning's base class of callbacks has no state, so a helper may derive from it
         bases = [base for base in bases if base.__module__ not in CALLBACK_MODULES]
     packages = {str(base.__module__).partition(".")[0] for base in bases}
-    return bool(has_dict(kind) or slots_of(kind)) and not packages & INFRASTRUCTURE
+    return bool(_shows_dict(kind) or slots_of(kind)) and not packages & INFRASTRUCTURE
 
 
 def is_plain_object(value: Any) -> bool:

@@ -99,7 +99,7 @@ class OutsideState:
         elif isinstance(value, type):
             for owner in (each for each in value.__mro__ if is_users(each.__module__) and self._claim(each.__mro__)):
                 self.watches.append(Watch(owner.__name__, vars(owner).copy, partial(undo_in_class, owner)))
-        elif has_dict(type(value)) and is_users_object(value) and self._claim(vars(value)):
+        elif has_dict(value) and is_users_object(value) and self._claim(vars(value)):
             self.watches.append(watch_of_names(name, vars(value)))
 
     def _add_function(self, function: FunctionType) -> None:

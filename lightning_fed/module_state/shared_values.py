@@ -241,7 +241,7 @@ def references(name: Name, value: Any) -> Found:
 
 def held_by(name: Name, value: Any) -> Found:
     """An object's attributes and class; of a library's object only those that lead back to user code."""
-    if not has_dict(type(value)):
+    if not has_dict(value):
         return
     if isinstance(value, nn.Module):
         for child, layer in value._modules.items():

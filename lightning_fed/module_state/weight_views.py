@@ -46,7 +46,7 @@ def is_searched(part: Any) -> bool:
     """Whether it is a short collection, or a helper such as one that keeps a moving average."""
     if type(part) in (dict, list, tuple):  # a subclass may have no length
         return 0 < len(part) <= ENTRIES
-    return has_dict(type(part)) and is_plain_object(part) and not is_ours(type(part))
+    return has_dict(part) and is_plain_object(part) and not is_ours(type(part))
 
 
 def separate_views(module: nn.Module, replaced: Sequence[Tensor]) -> None:
