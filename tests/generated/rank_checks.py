@@ -31,6 +31,7 @@ UNEQUAL_REPLICAS = "The ranks of a client have different learning rates"
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
+    "With on_peer_loss='drop', an epoch's length",
     "should_stop was set only",
     GUESSED_STEPS,
     "epoch ",  # that has ended within a round

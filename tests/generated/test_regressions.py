@@ -1222,6 +1222,7 @@ def test_a_split_sampler_counts_its_passes_after_the_last_index(in_tmp_path):
         ("sharded", {"strategy": "fedavg", "hooks_gradients": True}, "A gradient hook"),
         ("sites", {"strategy": "fedrep", "evaluate": "both"}, "Each site evaluates"),
         ("tolerant", {"strategy": "modest", "scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's"),
+        ("tolerant", {"strategy": "fedavg", "unequal": 64, "cohort_size": 2, "ramps": True}, "epoch's length"),
         ("sharded", {"strategy": "fedavg", "rate_by_loss": True}, "The ranks of a client have different"),
         ("replicas", STATIC_NORM | {"data": "loaders"}, "statistics are measured"),
         ("replicas", STATIC_NORM | {"strategy": "dimat", "data": "loaders"}, "statistics are measured"),

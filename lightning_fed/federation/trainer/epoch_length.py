@@ -69,7 +69,8 @@ class EpochLength:
                 "schedule that divides by that number depends on how often clients are fine-tuned.",
                 stacklevel=1,
             )
-        steps = self.steps() if steps == inf else steps
+        if steps == inf and (steps := self.steps()) != inf and not is_compiling() and fit.is_within_joint_step:
+            self._warn_if_unknown()
         hook = not is_compiling() and self._federation.num_clients > 1 and self._trainer.model._current_fx_name
         if hook == "on_train_epoch_end" and self._federation.bank.own.num_results() > steps:
             warnings.warn(
@@ -78,6 +79,14 @@ class EpochLength:
                 stacklevel=1,
             )
         return steps
+
+    def _warn_if_unknown(self) -> None:
+        if not self._federation.sampler.knows_later_rounds:
+            warnings.warn(
+                "With on_peer_loss='drop', an epoch's length is not known in advance, so a step or its hook reads that "
+                "of the longest possible epoch. For epochs of one length, set local_steps.",
+                stacklevel=1,
+            )
 
     def steps(self) -> float:
         """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""
