@@ -43,7 +43,7 @@ class StepSaves(Extension):
             )
 
     def _should_skip(self, callback: ModelCheckpoint, skip: Callable[[Trainer], bool], trainer: Trainer) -> bool:
-        """Sites do not wait for each other at the end of a batch."""
+        """Save if any site has stepped. This is a collective call, so batch hooks, which are asynchronous, omit it."""
         module = trainer.lightning_module
         if not module.automatic_optimization and module._current_fx_name in ("on_validation_end", "on_train_epoch_end"):
             is_saved = callback._last_global_step_saved == trainer.global_step
