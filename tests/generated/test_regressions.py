@@ -33,6 +33,10 @@ COUNTS_BY_HAND = {"two_optimizers": "together", "teacher": True, "updates_teache
 ONE_STEP_OF_FINE_TUNING = {"strategy": "fedloge", "limit_train_batches": 3, "new_clients": 1}
 TWO_WRITERS = {"body": "convolution", "once_per_update": True, "constraint": "bound"}
 STATIC_NORM = {"strategy": "heterofl", "batchnorm": True, "sync_batchnorm": True}
+SHRINKING_DATA = {  # the scheduler requests the first epoch's loader, and the checkpoint is from within the third epoch
+    **{"curriculum": "shrinks", "datamodule": True, "reload_dataloaders_every_n_epochs": 1, "scheduler": "cosine"},
+    **{"unequal": 18, "skewed": True, "cohort_size": 2, "save": "step", "save_at": 5},
+}
 RATE_BY_HAND = {"two_optimizers": "together", "rate_by_loss": True}
 PROGRAMS = {
     "a held-out client's frozen copy stays out of the model": (
@@ -836,6 +840,8 @@ PROGRAMS = {
             ("resumed_replicas", "MoDeST's buffers", {"strategy": "modest", "observes_range": True}),
             ("resumed_replicas", "a server's stale buffers", {"strategy": "fedbuff", "queue": True}),
             ("resumed_sites", "their own rates", {"reads_rate": True, "rate_by_loss": True}),
+            ("resumed_sites", "a curriculum", SHRINKING_DATA),
+            ("resumed_sites", "a curriculum and privacy", SHRINKING_DATA | {"privacy": "fixed"}),
         ]
     },
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),

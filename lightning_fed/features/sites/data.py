@@ -42,9 +42,10 @@ class SiteDataLoading(OwnDataLoading):
         return None
 
     def _resume(self, saved: FederationCheckpoint, settings: dict[str, Any], rounds: int, trainer: Trainer) -> None:
-        adapt_to_sizes(saved, self.federation, rounds)
+        if self._reloads_since(saved, trainer) >= 0:  # else Lightning replaces this loader before training
+            adapt_to_sizes(saved, self.federation, rounds)
+            self.resumed = None
         super()._resume(saved, settings, rounds, trainer)
-        self.resumed = None
 
     def settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
         own = "batch_size", "minibatches per client", "ranks per loader"

@@ -195,13 +195,17 @@ class DataLoading:
         return client_ids_of(loader)
 
     def _resume(self, saved: FederationCheckpoint, settings: dict[str, Any], rounds: int, trainer: Trainer) -> None:
-        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
-        saved_epoch = max(0, saved.next_epoch - saved.begins_with_reload(self.federation, reloads))
-        if not reloads or trainer.current_epoch // reloads == saved_epoch // reloads:  # else it saved another loader
+        if not self._reloads_since(saved, trainer):
             require_equal(saved.header["settings"], settings, str(saved.path))
         self.federation.position.begin_epoch(saved.epoch_start(rounds))
-        if not reloads:
+        if not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
             self.resumed = None  # else at the start of training, before which Lightning may reload
+
+    def _reloads_since(self, saved: FederationCheckpoint, trainer: Trainer) -> int:
+        """From the saved loader to the present one; negative for one that is requested before the loops are restored."""
+        every: int = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        saved_epoch = max(0, saved.next_epoch - saved.begins_with_reload(self.federation, every))
+        return every and trainer.current_epoch // every - saved_epoch // every
 
     def _shards_of(self, loader: Any) -> list[np.ndarray]:
         federation, num_clients = self.federation, self.federation.num_clients
