@@ -54,6 +54,7 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
         ({"strategy": "gossip", "renorms": True, "restores_best": True, "gossip_steps": 8}, "differ in a hook's"),
         ({"clients": 3, "unequal": 60, "warm_up_by_hand": True}, "ranks differ in the learning rate"),
         ({"early_stopping": True, "draws": True, "snapshot": True}, "rank 1 has trained on"),
+        ({"unequal": 64, "cohort_size": 2, "val_check_interval": 0.5}, "a fractional val_check_interval"),
         ({"teacher": True}, "the module shows the mean of 'tea"),
         ({"evaluate": "both", "client_validation": True}, "evaluate='both' scores only"),
         (MODEST | {"factor": "ramp"}, "MoDeST calls RampUp"),

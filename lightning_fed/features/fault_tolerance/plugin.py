@@ -5,6 +5,7 @@ from __future__ import annotations
 from lightning_fed.features.fault_tolerance.checkpoints import LeaderCheckpointing, PeerDisk, PeerSiteCheckpointing
 from lightning_fed.features.fault_tolerance.connection import PeerConnection, PeerSiteConnection
 from lightning_fed.features.fault_tolerance.consensus import PeerSiteConsensus, SharedDataConsensus
+from lightning_fed.features.fault_tolerance.epoch_length import UnknownEpochLength
 from lightning_fed.features.fault_tolerance.extension import FaultTolerance
 from lightning_fed.features.fault_tolerance.setup import (
     LeaderEvaluation,
@@ -47,9 +48,10 @@ def overrides(strategy: FederatedStrategy) -> list[type]:
             PeerSiteCheckpointing,
             PeerDisk,
             FaultTolerantSites,
+            UnknownEpochLength,
         ]
     of_leader = LeaderCheckpointing, LeaderLoaders, LeaderEvaluation
-    return [PeerConnection, SharedDataConsensus, PeerSetup, PeerDisk, PeerSources, *of_leader]
+    return [PeerConnection, SharedDataConsensus, PeerSetup, PeerDisk, PeerSources, UnknownEpochLength, *of_leader]
 
 
 def extensions(strategy: FederatedStrategy) -> list[Extension]:

@@ -64,7 +64,7 @@ class Companion(EngineCallback):
     def _attach(self, trainer: Trainer) -> None:
         self.fit.patches.set(trainer, "__reduce_ex__", partial(reduce_trainer, trainer))
         if trainer.state.fn == "fit":  # a data module's setup precedes ours, and may request the loader
-            length = EpochLength(self.federation, trainer, self.fit.patches)
+            length = self.federation.class_for(EpochLength)(self.federation, trainer, self.fit.patches)
             self._validation = ValidationTimes(self.federation, trainer, length.steps, self.fit.patches)
             show_minibatches(trainer, length.shown, self.fit.patches)
 

@@ -54,7 +54,8 @@ class EpochLength:
     def shown(self, steps: float) -> float:
         """What user code gets if Lightning knows of these steps; warns if it asks in a smaller client's last step."""
         fit = self._trainer.strategy.fit
-        if not is_compiling() and fit.is_within_joint_step and len(self._federation.phases) == 1:
+        is_in_step = not is_compiling() and fit.is_within_joint_step
+        if is_in_step and len(self._federation.phases) == 1:
             local = fit.joint_step.local
             if local.part is not None and local.part.is_last and not local.joint.is_last_of_round:
                 warnings.warn(
@@ -63,14 +64,13 @@ class EpochLength:
                     "number. Use trainer.is_last_batch for a client's end, or set local_steps.",
                     stacklevel=1,
                 )
-        elif not is_compiling() and fit.is_within_joint_step and self._federation.phases[-1].after_mix:
+        elif is_in_step and self._federation.phases[-1].after_mix:
             warnings.warn(
                 "Fine-tuning counts in the number of minibatches in an epoch, which a step or its hook reads. So a "
                 "schedule that divides by that number depends on how often clients are fine-tuned.",
                 stacklevel=1,
             )
-        if steps == inf and (steps := self.steps()) != inf and not is_compiling() and fit.is_within_joint_step:
-            self._warn_if_unknown()
+        steps = self.steps() if steps == inf else steps
         hook = not is_compiling() and self._federation.num_clients > 1 and self._trainer.model._current_fx_name
         if hook == "on_train_epoch_end" and self._federation.bank.own.num_results() > steps:
             warnings.warn(
@@ -79,14 +79,6 @@ class EpochLength:
                 stacklevel=1,
             )
         return steps
-
-    def _warn_if_unknown(self) -> None:
-        if not self._federation.sampler.knows_later_rounds:
-            warnings.warn(
-                "With on_peer_loss='drop', an epoch's length is not known in advance, so a step or its hook reads that "
-                "of the longest possible epoch. For epochs of one length, set local_steps.",
-                stacklevel=1,
-            )
 
     def steps(self) -> float:
         """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""

@@ -95,11 +95,6 @@ class ValidationTimes:
         is_ours = self._interval is not None and trainer.val_check_batch == self._assigned  # else user code has set it
         if is_ours and trainer.num_training_batches == inf:
             self._assign(self._length())
-            if isinstance(self._interval, float) and not self._federation.sampler.knows_later_rounds:
-                rank_zero_warn(
-                    "With on_peer_loss='drop', a fractional val_check_interval refers to the longest possible epoch, "
-                    "so shorter ones validate less often. Pass a number of steps."
-                )
         return is_due(data_fetcher)
 
     def _advance(self, advance: Callable[[Any], None], data_fetcher: Any) -> None:
