@@ -18,7 +18,7 @@ from lightning_fed.federation.clients.logs import StepValues
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
 from lightning_fed.federation.steps.client_rates import rates_of
-from lightning_fed.federation.steps.hooks_in_use import END, START
+from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.shared_logs import SharedLogs
 from lightning_fed.federation.steps.synced_logs import SyncedLogs
@@ -59,8 +59,8 @@ class IdleRanks:
         self._outputs: dict[str, Any] | None = None
 
     def install(self, patches: Patches, hooks: CallbackHooks) -> None:
-        self._patches, self._hooks = patches, hooks
         module, loop = self._local.module, self._local.module.trainer.fit_loop.epoch_loop
+        SyncedLogs(module, self._federation.ranks, self._idle).install(hooks, patches)
         self._of_phase = patches.enter_context(Patches())
         patches.wrap_hook(module, START, self.begin_step)
         self._logs.install(patches)
@@ -150,8 +150,6 @@ class IdleRanks:
     def begin_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
         """Run ``on_train_batch_start``; raise a ValueError if it ends the epoch, which an idle rank cannot know."""
         joint, self._was_stopping = self._federation.position.joint_batch, self._local.module.trainer.should_stop
-        if self._phase is None:
-            self._pair_logs()
         if self._phase != (joint.round, joint.phase):
             self._plan(joint)
         if (answer := start(*args)) == -1 and joint.index >= min(self._stops):
@@ -159,12 +157,6 @@ class IdleRanks:
         if answer == -1:
             self._logs.catch_up()
         return answer
-
-    def _pair_logs(self) -> None:
-        """In the first step, when it is known which callbacks run for each client instead."""
-        module, per_client = self._local.module, {id(each) for each, _ in self._hooks.per_client[END]}
-        callbacks = [each for each in vars(module.trainer)["callbacks"] if id(each) not in per_client]
-        SyncedLogs(module, self._federation.ranks, self._idle).install(callbacks, self._patches)
 
     def _idle(self) -> tuple[bool, bool]:
         index, stops = self._federation.position.joint_batch.index, self._stops

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
 from itertools import chain
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import Callback, LightningModule
+from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.steps.hooks_in_use import END
+from lightning_fed.federation.steps.callback_hooks import CallbackHooks
+from lightning_fed.federation.steps.hooks_in_use import END, START
 from lightning_fed.module_state.shared_values import is_users
 
 Call = tuple[str, Tensor, dict[str, Any]]  # the name, the value and the options of a log
@@ -27,15 +28,27 @@ class SyncedLogs:
 
     Args:
         module: in its Trainer.
-        ranks: which all call :meth:`install` together.
+        ranks: which all take part.
         idle: tells whether some but not all ranks are idle in the present step, and whether this one is.
     """
 
     def __init__(self, module: LightningModule, ranks: Ranks, idle: Callable[[], tuple[bool, bool]]) -> None:
         self._module, self._ranks, self._idle = module, ranks, idle
 
-    def install(self, callbacks: Sequence[Callback], patches: Patches) -> None:
-        """Wrap the hooks of those of these callbacks that are the user's, and that all ranks have."""
+    def install(self, hooks: CallbackHooks, patches: Patches) -> None:
+        """Wrap the callbacks in the first step, when it is known which of them run for each client instead."""
+        wrap_once = cache(partial(self._wrap, hooks, patches))
+
+        def begin_step(start: Callable[..., int | None], *args: Any) -> int | None:
+            wrap_once()
+            return start(*args)
+
+        patches.wrap_hook(self._module, START, begin_step)
+
+    def _wrap(self, hooks: CallbackHooks, patches: Patches) -> None:
+        """Wrap the hooks of the user's callbacks that all ranks have; a collective call."""
+        per_client = {id(each) for each, _ in hooks.per_client[END]}
+        callbacks = [each for each in vars(self._module.trainer)["callbacks"] if id(each) not in per_client]
         callbacks = [each for each in callbacks if is_users(getattr(type(each), END).__module__)]
         names = [type(each).__qualname__ for each in callbacks]
         of_ranks = self._ranks.gather_plain(names)
