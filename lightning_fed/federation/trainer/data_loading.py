@@ -202,7 +202,7 @@ class DataLoading:
             self.resumed = None  # else at the start of training, before which Lightning may reload
 
     def _reloads_since(self, saved: FederationCheckpoint, trainer: Trainer) -> int:
-        """From the saved loader to the present one; negative for one that is requested before the loops are restored."""
+        """From the saved loader to this one; negative if it is requested before the loops are restored."""
         every: int = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
         saved_epoch = max(0, saved.next_epoch - saved.begins_with_reload(self.federation, every))
         return every and trainer.current_epoch // every - saved_epoch // every
