@@ -875,6 +875,11 @@ PROGRAMS = {
     "the head of a step that reads its rate": ("runs", {"strategy": "fedrep", "snapshot": True, "reads_rate": True}),
     "FedIns's head, if the step reads its rate": ("runs", {"strategy": "fedins", "snapshot": True, "reads_rate": True}),
     "a step replaces the optimizer's state": ("apart", UNEQUAL | {"replaces_state": True, "optimizer": "adam"}),
+    "a small teacher of a layer that the strategy freezes": (
+        "runs",
+        {"strategy": "fedpeft", "argument": ["trains", "*hidden*"], "body": "embedding"}
+        | {"resets_teacher": True, "reinitializes": True},
+    ),
     "a frozen scalar beside a large base": ("alone", {"strategy": "fedavg", "large_base": True, "multiplier": True}),
     "start hooks see the epoch whose end follows": (
         "resume",
