@@ -176,15 +176,25 @@ def test_common_test_and_prediction_data_warn():
         assert sum(trainer.predict(trainer.lightning_module, data()[1])) == len(data()[1].dataset)
 
 
+@pytest.mark.parametrize("is_automatic", [True, False], ids=["automatic", "manual"])
 @pytest.mark.parametrize(("finetune_lr", "expected"), [(None, 0.1), (0.3, 0.3)])
-def test_fine_tuning_ignores_a_decayed_schedule(finetune_lr, expected):
+def test_fine_tuning_ignores_a_decayed_schedule(finetune_lr, expected, is_automatic):
     rates = set()
 
     class Decaying(Classifier):
+        automatic_optimization = is_automatic
+
         def training_step(self, batch, batch_idx):
             phase, (group,) = self.trainer.strategy.joint_batch.phase, self.optimizers().param_groups
             rates.add((self.current_epoch, phase, group["lr"]))
-            return super().training_step(batch, batch_idx)
+            loss = super().training_step(batch, batch_idx)
+            if is_automatic:
+                return loss
+            self.optimizers().zero_grad()
+            self.manual_backward(loss)
+            self.optimizers().step()
+            if self.trainer.is_last_batch:  # of fine-tuning
+                self.lr_schedulers().step()
 
         def configure_optimizers(self):
             return [optimizer := super().configure_optimizers()], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)]

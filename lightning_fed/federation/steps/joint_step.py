@@ -51,7 +51,7 @@ class JointStep:
         self.federation, self.module, self.bank = federation, module, federation.bank
         self._trainer = module.trainer
         self.local = federation.class_for(LocalStep)(federation, module)
-        self.phases = PhaseSettings(federation, module)
+        self.phases = PhaseSettings(federation, module, self.local.schedulers)
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self._last_batches = LastBatches(self.local)

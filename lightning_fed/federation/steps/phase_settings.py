@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -11,7 +11,9 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.parameters import names_like
+from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 
 
 class PhaseSettings:
@@ -21,8 +23,9 @@ class PhaseSettings:
         ValueError: if a phase's pattern matches no parameter.
     """
 
-    def __init__(self, federation: Federation, module: LightningModule) -> None:
+    def __init__(self, federation: Federation, module: LightningModule, schedulers: SchedulerSteps) -> None:
         self._federation, self._module, self._phases = federation, module, federation.phases
+        self._schedulers = schedulers
         self._running: tuple[int, Patches] | None = None  # a phase, and what undoes its settings
         self._names = [name for name, _ in module.named_parameters()]  # also frozen ones, and as before any pruning
         self._select()
@@ -67,15 +70,31 @@ class PhaseSettings:
             parameter.requires_grad_(False).grad = None
             undo.callback(parameter.requires_grad_, True)
 
-    def _leave_schedule(self, undo: ExitStack) -> None:
+    def _leave_schedule(self, undo: Patches) -> None:
         """Fine-tuning matters most after the last round, when a schedule has decayed to almost nothing."""
-        training, given = self._federation.bank.training, self._federation.algorithm.finetune_lr
-        if given is None and not (self._module.automatic_optimization and self._module.trainer.lr_scheduler_configs):
+        bank, given = self._federation.bank, self._federation.algorithm.finetune_lr
+        if given is None and not self._module.trainer.lr_scheduler_configs:
             return
-        for group in (group for optimizer in training.optimizers for group in optimizer.param_groups):
-            undo.callback(group.__setitem__, "lr", group["lr"])
-            group["lr"] = given or group.get("max_lr", group.get("initial_lr", group["lr"]))
-        training.entries.begin_step()  # every client starts from these rates
+        groups = [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
+        fixed = [given or group.get("max_lr", group.get("initial_lr", group["lr"])) for group in groups]
+
+        def swap(rates: list[Any]) -> list[Any]:
+            before = [group["lr"] for group in groups]
+            for group, rate in zip(groups, rates):
+                group["lr"] = rate
+            return before
+
+        def step_from_schedule(take: Callable[[Any], Any], step: Any) -> Any:
+            swap(stepped.get(bank.bound) or copied(scheduled))
+            result = take(step)
+            stepped[bank.bound] = swap(fixed)
+            return result
+
+        scheduled, stepped = swap(fixed), dict[int | None, list[Any]]()  # the latter after a client's scheduler steps
+        undo.wrap(self._schedulers, "take", step_from_schedule)
+        undo.callback(lambda: swap([scheduled, *stepped.values()][-1]))
+        if self._module.automatic_optimization:  # else the settings apply within one client's turn
+            bank.training.entries.begin_step()  # every client starts from these rates
 
 
 def backward_if_trained(backward: Callable[..., None], loss: Tensor, *args: Any, **kwargs: Any) -> None:

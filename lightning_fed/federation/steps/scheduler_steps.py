@@ -145,7 +145,7 @@ class SchedulerSteps:
             self._compare_metrics(scheduler, float(args[0] if args else kwargs["metrics"]))
         self._asked.append(step)
         with self.unrecorded():  # the rate is common, also if an optimizer calls this
-            return self._bank.training.entries.as_user(self._take, step)
+            return self._bank.training.entries.as_user(self.take, step)
 
     def _compare_metrics(self, scheduler: Any, metric: float) -> None:
         client, earlier = self._metrics.setdefault((id(scheduler), len(self._asked)), (self._client, metric))
@@ -156,7 +156,7 @@ class SchedulerSteps:
                 stacklevel=1,
             )
 
-    def _take(self, step: partial[Any]) -> Any:
+    def take(self, step: partial[Any]) -> Any:
         """Step a scheduler; a step with a metric or an explicit epoch is not repeated."""
         if not self._active or len(step.args) > 1 or step.keywords:
             return step()
@@ -189,7 +189,7 @@ class SchedulerSteps:
         if self._client is None and not self._settled:
             for step in self._last[ends_window and not self._has_updated]:
                 if not is_finished(step.args[0], beyond=1):  # a further step would raise an error
-                    self._take(step)
+                    self.take(step)
         elif is_typical:
             self._last[ends_window or has_updated] = self._settled + self._asked
             if (ends_window or has_updated) and (self._last[True] or "schedulers" in self._typical):
