@@ -13,7 +13,16 @@ from typing import Any
 from lightning_fed.federation.clients.callback_numbers import OUTSIDE
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
-from lightning_fed.federation.clients.values import CONSTANTS, entries_of, is_buffer, is_object, paths_in, refill
+from lightning_fed.federation.clients.values import (
+    CONSTANTS,
+    atoms_of,
+    entries_of,
+    equal,
+    is_buffer,
+    is_object,
+    paths_in,
+    refill,
+)
 from lightning_fed.module_state.objects import MAX_DEPTH
 from lightning_fed.module_state.references import contents_of, is_unchanged
 
@@ -30,6 +39,8 @@ class Results:
         self._gathered: dict[str, list[Any]] = {}
         self._keys: dict[str, dict[Any, None]] = {}  # of each dictionary, in the order of their insertion
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
+        self._of_outputs: set[str] = set()  # the places that are known to be no cache of lists
+        self._compared: set[str] = set()  # the lists that were tested for being one
         self._excluded: set[str] = set()
         self._cleared: set[str] = set()  # prefixes of the places in which a hook has ever cleared one
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
@@ -70,16 +81,34 @@ class Results:
                 continue
             earlier, before = self._before.pop(path, (None, ()))
             new = added(before, collection)
-            if new is None:
+            if new is None or (not new and self._is_filled_once(path, collection)):
                 self.exclude(path)
             elif new:
-                if before or earlier is collection or initial is not None or (is_entry and len(new) == 1):
+                grows = before or earlier is collection or (is_entry and len(new) == 1)
+                if initial is not None and name not in self._of_outputs and (grows or self._differs(value, path, new)):
+                    self._of_outputs.add(name)
+                    self._tentative = {each for each in self._tentative if not each.startswith(f"{name}.")}
+                if grows or name in self._of_outputs:
                     self._tentative.discard(path)
                 elif path not in self._gathered:
                     self._tentative.add(path)
                 if path not in self._gathered:
                     self._gathered[path] = [*(before if initial is None or path != name else initial)]
                 self._gathered[path] += new
+
+    def _differs(self, value: Any, path: str, new: list[Any]) -> bool:
+        """Whether a new collection shows that a value is no cache, in which all clients create the same entries."""
+        collects = can_grow(value) or getattr(value, "default_factory", None) in (list, set, deque)
+        return collects or not equal(new, self._gathered.get(path, new)[: len(new)])
+
+    def _is_filled_once(self, path: str, own: Any) -> bool:
+        """For a turn that adds nothing: whether all clients have filled a list with the same arrays, as a cache."""
+        gathered = self._gathered.get(path, ())
+        if type(own) is not list or not 0 < len(own) < len(gathered) or path in self._compared:
+            return False
+        self._compared.add(path)  # on a GPU, comparing waits
+        has_arrays = any(getattr(atom, "ndim", 0) for atom in atoms_of([*own], self.common))
+        return has_arrays and equal(gathered, own * (len(gathered) // len(own)))
 
     def ordered(self, name: str, united: Any) -> Any:
         """The union of the clients' dictionaries, in the order in which they have added the keys."""
