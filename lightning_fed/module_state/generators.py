@@ -11,13 +11,13 @@ import numpy as np
 import torch
 
 GENERATORS = (torch.Generator, np.random.Generator, random.Random, np.random.RandomState)  # checkpoints hold the index
+GLOBAL = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
 CUDA_STATE_BYTES = 16  # a seed and an offset
 
 
 def is_generator(value: Any) -> bool:
-    """Not NumPy's global generator, which the engine seeds for each step, nor one without a state."""
-    is_global = value is np.random.random.__self__  # type: ignore[attr-defined]
-    return isinstance(value, GENERATORS) and not is_global and not isinstance(value, random.SystemRandom)
+    """Not a global generator, which the engine seeds for each step, nor one without a state."""
+    return isinstance(value, GENERATORS) and value not in GLOBAL and not isinstance(value, random.SystemRandom)
 
 
 def position_of(generator: Any) -> Any:

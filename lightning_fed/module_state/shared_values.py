@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
-import random
 import zlib
 from argparse import Namespace
 from collections import deque
@@ -68,8 +67,7 @@ Found = Iterator[tuple[Name, Any]]
 
 def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
     """Checksums of the iterators, numbers and generators that a module can reach, but not in the objects ``own``."""
-    seeded = random.seed.__self__, np.random.mtrand._rand, torch.default_generator  # type: ignore[attr-defined]
-    of_clients = {*map(id, (*module.parameters(), *module.buffers(), *seeded))}
+    of_clients = {*map(id, (*module.parameters(), *module.buffers()))}
     found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
     trainer = getattr(module, "_trainer", None)
     found += hook_values(module, trainer, {id(value) for _, value in found if not isinstance(value, PLAIN)})

@@ -49,6 +49,38 @@ def test_validation_that_scores_what_a_step_has_kept(use, recwarn):
     assert ("Validation reads 'kept'" in warnings_of(Keeps, recwarn)) == (use == "reads")
 
 
+class Labelled(torch.Tensor):
+    def clone(self):
+        copy = super().clone()
+        copy.labels = self.labels
+        return copy
+
+
+def test_that_check_does_not_call_a_subclass_that_has_lost_its_attributes(recwarn):
+    class Keeps(Line):
+        def training_step(self, x, batch_idx):
+            self.kept = self.layer(x).detach().as_subclass(Labelled)
+            self.kept.labels = ["u", "v"]
+            return super().training_step(x, batch_idx)
+
+    assert "Validation reads" not in warnings_of(Keeps, recwarn)
+
+
+def test_an_attribute_that_holds_the_global_generator_gives_each_client_its_own_numbers(recwarn):
+    numbers = []
+
+    class Draws(Line):
+        def setup(self, stage):
+            self.rng = torch.manual_seed(1)
+
+        def training_step(self, x, batch_idx):
+            numbers.append(float(torch.rand((), generator=self.rng)))
+            return super().training_step(x, batch_idx)
+
+    assert "rng" not in warnings_of(Draws, recwarn)
+    assert len({*numbers}) == len(numbers) == 24
+
+
 @pytest.mark.parametrize("period", [1, 2])
 @pytest.mark.parametrize("in_hook", [False, True])
 def test_a_reset_of_a_metric_within_a_round(period, in_hook, recwarn):

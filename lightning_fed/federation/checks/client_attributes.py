@@ -23,7 +23,7 @@ from lightning_fed._lightning.patches import Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, of_one_client, watching_tensors
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.places import is_derived_weight
-from lightning_fed.federation.clients.values import atoms_of, equal
+from lightning_fed.federation.clients.values import atoms_of, copied, equal
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.module_state.watched_attributes import watch_attribute
@@ -134,7 +134,7 @@ def watching_validation(bank: ClientBank, module: LightningModule, step: Callabl
             layer, name = attribute_at(module, path)
             key = id(layer), name
             if is_users(type(layer).__module__) and not is_derived_weight(layer, name) and key not in held:
-                held[key], with_copies[key] = stored(layer, name), (tensor, tensor.detach().clone())
+                held[key], with_copies[key] = stored(layer, name), (tensor, copied(tensor))
                 watch_attribute(type(layer), name, note, patches)
         result = step()
     if names := sorted({key[1] for key in read if equal(*with_copies[key])}):

@@ -15,12 +15,11 @@ import torch
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.module_state.generators import GENERATORS, position_of, set_position
+from lightning_fed.module_state.generators import GENERATORS, GLOBAL, position_of, set_position
 from lightning_fed.module_state.objects import closure_of
 
 # A LightningModule's generators are client state, and the global ones are seeded anyway.
 NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer, random.SystemRandom)
-GLOBAL = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
 SCALARS = {int, float, bool, str, bytes, type(None)}
 MAX_DEPTH = 10
 MAX_ENTRIES = 64  # a longer container is taken for data if these hold no generator
