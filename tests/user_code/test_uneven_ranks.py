@@ -113,13 +113,13 @@ class Constant(Scored):
         if not self.automatic_optimization:
             self.manual_backward(loss)
             self.optimizers().step()
-        return loss
+        return {"loss": loss, "inputs": x}
 
 
 def losses_of_callback(is_automatic, cohort_size):
     class ReadsLoss(Callback):
         def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
-            losses.append(float(outputs["loss"]))
+            losses.append(float(outputs["loss"] * outputs["inputs"].mean()))
 
     losses, module = [], Constant()
     module.automatic_optimization = is_automatic
@@ -130,7 +130,7 @@ def losses_of_callback(is_automatic, cohort_size):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("is_automatic", "cohort_size"), [(True, 1), (False, 1), (False, 2)])
-def test_a_callback_finds_a_loss_on_an_idle_rank(is_automatic, cohort_size):
+def test_a_callback_finds_outputs_on_an_idle_rank(is_automatic, cohort_size):
     for losses, steps in run_ranks(2, losses_of_callback, is_automatic, cohort_size):
         assert steps >= 4 and losses == [3] * steps
 

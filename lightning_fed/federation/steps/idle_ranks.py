@@ -68,14 +68,16 @@ class IdleRanks:
             patches.wrap(optimization, "run", self.with_outputs)
 
     def with_outputs(self, run: Callable[..., dict[str, Any]], *args: Any) -> dict[str, Any]:
-        """Run a Trainer step. A rank that is idle in the fit's first one borrows the scalar outputs of another."""
+        """Run a Trainer step. A rank that is idle in the fit's first one borrows the output tensors of another."""
         outputs, index, is_first = run(*args), self._federation.position.joint_batch.index, self._outputs is None
         own = {name: each.detach() if torch.is_tensor(each) else each for name, each in outputs.items()}
         self._outputs = own or self._outputs or {}
         if is_first and index >= min(self._stops):
-            scalars = {name: each.item() for name, each in own.items() if torch.is_tensor(each) and each.numel() == 1}
-            lent: dict[str, float] = next(filter(None, self._federation.ranks.gather_plain(scalars)), {})
-            self._outputs = own or {name: torch.tensor(each, device=self._local.device) for name, each in lent.items()}
+            ranks, tensors = self._federation.ranks, {name: x for name, x in own.items() if type(x) is torch.Tensor}
+            lent: dict[str, Any] = next(
+                filter(None, ranks.gather_files({str(ranks.global_rank): tensors}).values()), {}
+            )
+            self._outputs = own or {name: each.to(self._local.device) for name, each in lent.items()}
         return outputs if outputs or index < self._stops[self._federation.exchange.host] else NoOutputs(self._outputs)
 
     def share_logs(self, logged: StepValues) -> None:
