@@ -69,7 +69,7 @@ class StartHookValues:
             rank_zero_warn(
                 "The fit resumes within an epoch, where Lightning does not repeat on_train_epoch_start. So what that "
                 f"hook has set in {names[:5]} may be missing for the rest of the epoch. Also set it in on_train_start, "
-                "or for a dataset in train_dataloader, or resume from the end of an epoch."
+                "to its value for current_epoch (for a dataset, in train_dataloader), or resume from an epoch's end."
             )
         on_train_start()
 
