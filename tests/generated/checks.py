@@ -351,7 +351,12 @@ class Trial(RankChecks):
                 raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
             with unless_warned(resumed, *of_lost_values(p), *["Fine-tuning counts"] * has_fine_tuned):
                 compare_runs(resumed, whole, 0)
-            schedule.check_resumed_validations(resumed, whole, saved)
+            epoch, index = saved.place
+            if has_fine_tuned and p.get("check_val_every_n_epoch", 1) is None and epoch not in resumed.lengths:
+                # The shorter fit's fine-tuning counts for an interval that runs across epochs.
+                schedule.check_validations(p, resumed, sum(map(whole.lengths.get, range(epoch))) + index + 1)
+            else:
+                schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
             raise Crashed("refuses to resume", *refusal.args) from refusal
         except Crashed as crash:

@@ -67,8 +67,7 @@ def check_end(p, run):
         raise Wrong("ends at another time", f"after {epochs} epochs and {run.global_step} steps")
 
 
-def check_validations(p, run):
-    steps_before = 0
+def check_validations(p, run, steps_before=0):
     for epoch, length in run.lengths.items():
         found = [each.place for each in run.validations if each.place[0] == epoch]
         is_last = epoch == run.last_place[0]

@@ -880,6 +880,10 @@ PROGRAMS = {
         {"strategy": "fedpeft", "argument": ["trains", "*hidden*"], "body": "embedding"}
         | {"resets_teacher": True, "reinitializes": True},
     ),
+    "validation by steps after a shorter fit's fine-tuning": (
+        "resume",
+        {"strategy": "fedetf", "val_check_interval": 5, "check_val_every_n_epoch": None, "save": "shorter_fit"},
+    ),
     "a frozen scalar beside a large base": ("alone", {"strategy": "fedavg", "large_base": True, "multiplier": True}),
     "start hooks see the epoch whose end follows": (
         "resume",
