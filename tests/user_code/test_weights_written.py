@@ -450,6 +450,20 @@ def test_a_replaced_layer_is_frozen_with_a_warning_only_if_no_optimizer_gets_it(
         fit(FedAvgStrategy(num_clients=N), Retrains(), **saves)
 
 
+def test_a_replaced_snapshot_may_keep_dropout_layers_in_a_plain_list() -> None:
+    class WithBaseline(Plain):
+        def setup(self, stage: str) -> None:
+            self.net.dropouts = [torch.nn.Dropout(0.1)]
+            self.baseline = copy.deepcopy(self.net)
+
+        def on_train_epoch_end(self) -> None:
+            self.baseline = copy.deepcopy(self.net)
+
+    with pytest.warns(UserWarning, match="no optimizer holds, so it is frozen"):
+        module = fit(FedAvgStrategy(num_clients=N), WithBaseline())
+    assert torch.equal(vector(module.baseline), vector(module.net))
+
+
 def test_an_epoch_hook_may_replace_a_parameter_that_no_optimizer_holds() -> None:
     seen = set()
 

@@ -117,4 +117,11 @@ def _layout(module: nn.Module) -> list[Any]:
 
 
 def _attributes(module: nn.Module) -> list[dict[str, Any]]:
-    return [{key: value for key, value in vars(part).items() if key not in INTERNAL} for part in module.modules()]
+    return [{key: _comparable(x) for key, x in vars(part).items() if key not in INTERNAL} for part in module.modules()]
+
+
+def _comparable(value: Any) -> Any:
+    """A plain list of torch's layers without tensors, such as dropout, in a form that equals that of its copy."""
+    layers = value if type(value) in (list, tuple) else ()
+    are_plain = all(type(each).__module__.startswith("torch.nn.modules.") and not _tensors(each) for each in layers)
+    return [(type(each), _attributes(each)) for each in layers] if layers and are_plain else value

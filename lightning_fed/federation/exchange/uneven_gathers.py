@@ -70,7 +70,8 @@ def uneven_gathers(ranks: Ranks, warning: str = "") -> Iterator[None]:
             error,
             pattern="stack expects each tensor to be equal size",
             new_message=f"{error}. Ranks have different numbers of samples, so self.all_gather cannot stack their "
-            "outputs. Use torchmetrics.CatMetric, or torch.distributed.all_gather_object.",
+            "outputs, nor a metric its tensor state. Use torchmetrics.CatMetric or a list state, or "
+            "torch.distributed.all_gather_object.",
         )
         raise
 
