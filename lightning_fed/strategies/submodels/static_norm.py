@@ -28,8 +28,11 @@ def updated_norms(strategy: ServerStrategy, buffers: Tensor, norms: dict[str, _B
     """Those whose statistics a contributor has changed in this round, and which the module thus has not frozen."""
     slots = [*map(strategy.bank.slot, strategy.exchange.share_of(strategy.contributors).tolist())]
     changed = strategy.buffers_in((buffers[slots] != strategy.server_buffers.to(buffers)).any(dim=0))
-    counts = strategy.exchange.sum(torch.stack([changed[f"{name}.running_var"].any() for name in norms]).double())
-    return {name: layer for (name, layer), count in zip(norms.items(), counts.tolist()) if count}
+    names = [name for name in norms if f"{name}.running_var" in changed]  # not a layer that was added during the fit
+    if not names:
+        return {}
+    counts = strategy.exchange.sum(torch.stack([changed[f"{name}.running_var"].any() for name in names]).double())
+    return {name: norms[name] for name, count in zip(names, counts.tolist()) if count}
 
 
 def read_inputs(

@@ -126,8 +126,9 @@ class WidthStrategy(MaskedStrategy):
             masks = self.parameters_in(part.received)
             for name, mask in self._narrowings[width].masks.items():
                 masks[name].copy_(mask)
+        senders = dict(self.bank.module.named_modules()).keys() - self._norms.keys()  # a hook may have removed a layer
         for name, mask in self.buffers_in(part.buffers).items():
-            mask.fill_(name.rpartition(".")[0] not in self._norms)
+            mask.fill_(name.rpartition(".")[0] in senders)
         return part
 
     def context(self, clients: Sequence[int], slots: slice | list[int]) -> dict[str, Tensor]:
