@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from lightning_fed.federation.clients.values import atoms_of
 from lightning_fed.federation.exchange.ranks import Ranks, encode
@@ -26,8 +25,9 @@ class ReplicaValues:
     Attributes:
         running: what it has logged in the epoch.
         results: the outputs that its steps have collected in it.
-        state: groups of named values: ``"file"`` has entries of the client file, ``"own"`` and ``"averaged"`` the
-            algorithm's buffers, and a client's index its values outside the rows.
+        state: groups of named values: ``"file"`` has entries of the client file, ``"averaged"`` the algorithm's
+            buffers, ``"own"`` and ``"shared"`` what it may have measured with them, such as prototypes, and a client's
+            index its values outside the rows.
     """
 
     running: dict[str, Any] | None
@@ -43,7 +43,8 @@ class ReplicaValues:
             in_file["buffers_before"] = federation.position.buffers_before
         state: dict[int | str, dict[Any, Any]] = {
             "file": copies(in_file),
-            "own": copies({name: rows for name, rows in federation.state.of_clients().items() if "buffers" in name}),
+            "own": copies(without_models(federation.state.of_clients(), federation)),
+            "shared": copies(without_models(federation.state.of_all(), federation)),
             "averaged": copies(dict(enumerate(federation.algorithm._averaged_buffers()))),
         }
         for client in own.clients:
@@ -53,8 +54,7 @@ class ReplicaValues:
 
     def gathered(self, ranks: Ranks) -> dict[str, Any]:
         """The values of all replicas in rank order, without the state that they have alike; collective."""
-        group = ranks.replicas
-        replicas = Ranks(dist.get_rank(group), dist.get_world_size(group), ranks.device, group=group)
+        replicas = ranks.of_client
         digests = {
             f"{key} {name}": hashlib.sha256(encode(value)).hexdigest()
             for key, values in self.state.items()
@@ -70,20 +70,28 @@ class ReplicaValues:
         return {"replicas": [*replicas.gather_files({str(replicas.global_rank): mine}).values()]}
 
 
+def without_models(state: dict[str, Any], federation: Federation) -> dict[str, torch.Tensor]:
+    """The tensors of an algorithm's state, other than vectors over parameters, which are equal on all replicas."""
+    widths = (federation.bank.rows.width,), (federation.bank.num_shared,)
+    tensors = {name: value for name, value in state.items() if torch.is_tensor(value)}
+    return {name: each for name, each in tensors.items() if "buffers" in name or each.shape[-1:] not in widths}
+
+
 def copies(tensors: dict[Any, torch.Tensor]) -> dict[Any, torch.Tensor]:
     return {key: tensor.detach().to("cpu", copy=True) for key, tensor in tensors.items()}
 
 
 def as_replica(federation: Federation, content: dict[str, Any]) -> dict[str, Any]:
-    """A client file with this rank's state, if as many replicas saved it. Also restores the algorithm's buffers."""
+    """A client file with this rank's state, if as many replicas saved it. Also restores its shared state."""
     layout, parts = federation.layout, content["running"]["replicas"]
     if len(parts) != len(layout.ranks_of(federation.exchange.host)):
         return content
     state = copy.deepcopy(parts[layout.replica_of_rank(federation.ranks.global_rank)]["state"])
-    for index, buffers in enumerate(federation.algorithm._averaged_buffers()):
-        if (
-            saved := state["averaged"].get(index)
-        ) is not None and saved.shape == buffers.shape:  # else of other clients
-            buffers.copy_(saved)
+    shared = state.get("shared", {})  # not in the files of earlier releases
+    pairs = [(getattr(federation.algorithm, name), saved) for name, saved in shared.items()]
+    pairs += [(each, state["averaged"].get(i)) for i, each in enumerate(federation.algorithm._averaged_buffers())]
+    for tensor, saved in pairs:
+        if saved is not None and torch.is_tensor(tensor) and saved.shape == tensor.shape:  # else of other clients
+            tensor.copy_(saved)
     clients = [(indices, each | {"of replica": state}) for indices, each in content["clients"]]
     return content | state["file"] | {"own": content["own"] | state["own"], "clients": clients}

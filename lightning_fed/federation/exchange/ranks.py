@@ -72,6 +72,13 @@ class Ranks:
         return self._site or self
 
     @property
+    def of_client(self) -> Ranks:
+        """The ranks that train this rank's clients together."""
+        if (group := self.replicas) is None:
+            return Ranks(device=self.device)
+        return Ranks(dist.get_rank(group), dist.get_world_size(group), self.device, group=group)
+
+    @property
     def lockstep(self) -> Ranks:
         """The ranks that take part in this rank's collective calls."""
         return self

@@ -40,7 +40,8 @@ class IFCAStrategy(ClusteredStrategy):
         if mine := self.exchange.share_of(clients).tolist():
             models = map(self.cluster, range(self.num_clusters))
             losses = torch.stack([self.each_client(loss_of, x, mine, buffers) for x, buffers in models], dim=1)
-            choices = losses.nan_to_num(torch.inf).argmin(dim=1)
+            own = losses.nan_to_num(torch.inf).argmin(dim=1)  # replicas differ in BatchNorm statistics
+            choices = self.federation.ranks.of_client.of_first(lambda: own)
             self.omega[[*map(self.bank.slot, mine)]] = torch.eye(self.num_clusters).to(self.omega)[choices]
 
     @property

@@ -7,6 +7,7 @@ d = size of an input's embedding (0 without one).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
@@ -113,12 +114,14 @@ class MixtureStrategy(ClusteredStrategy):
             q, y, z = self.responsibilities(batch, omega)
             return torch.cat([q.sum(dim=0).flatten(), self.sums(q, y, z).flatten()]) / len(y)
 
-        try:
-            (means,) = self.each_client(of_batch, clients=[client])
-        except MissingForward:  # training_step has skipped all its minibatches
+        own = None
+        with suppress(MissingForward):  # training_step has skipped all its minibatches
+            (own,) = self.each_client(of_batch, clients=[client])
+        means = self.federation.ranks.of_client.of_first(lambda: own)  # replicas differ in BatchNorm statistics
+        if means is None:
             return omega.new_zeros(self.num_sums)
         omega.copy_(means[: omega.numel()].view_as(omega))
-        return means[omega.numel() :] * len(self.shards[client])
+        return means[omega.numel() :].to(omega.device) * len(self.shards[client])
 
     def adapt(self) -> None:
         for client in self.exchange.share_of(np.arange(self.federation.num_trained, self.num_clients)).tolist():
