@@ -107,9 +107,13 @@ def test_two_ranks_log_what_one_does(kind, cohort_size):
         assert found == [pytest.approx(each) for each in expected]
 
 
+class WithMetadata(torch.Tensor):
+    pass
+
+
 class Constant(Scored):
     def training_step(self, x):
-        loss = 3 + 0 * self.weight.sum()
+        loss = 3 + 0 * self.weight.sum().as_subclass(WithMetadata)
         if not self.automatic_optimization:
             self.manual_backward(loss)
             self.optimizers().step()

@@ -22,6 +22,7 @@ from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.shared_logs import SharedLogs
 from lightning_fed.federation.steps.synced_logs import SyncedLogs
+from lightning_fed.module_state.tensor_subclasses import plain_view
 
 Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
 ENDS_ALONE = (
@@ -73,10 +74,9 @@ class IdleRanks:
         own = {name: each.detach() if torch.is_tensor(each) else each for name, each in outputs.items()}
         self._outputs = own or self._outputs or {}
         if is_first and index >= min(self._stops):
-            ranks, tensors = self._federation.ranks, {name: x for name, x in own.items() if type(x) is torch.Tensor}
-            lent: dict[str, Any] = next(
-                filter(None, ranks.gather_files({str(ranks.global_rank): tensors}).values()), {}
-            )
+            ranks = self._federation.ranks
+            of_ranks = ranks.gather_files({str(ranks.global_rank): plain_tensors(own)})
+            lent: dict[str, Any] = next(filter(None, of_ranks.values()), {})
             self._outputs = own or {name: each.to(self._local.device) for name, each in lent.items()}
         return outputs if outputs or index < self._stops[self._federation.exchange.host] else NoOutputs(self._outputs)
 
@@ -177,6 +177,13 @@ class IdleRanks:
         self._of_phase.close()
         if not work[exchange.host]:  # other ranks update the metrics
             self._of_phase.ignore_warning("The ``compute`` method of metric")
+
+
+def plain_tensors(outputs: dict[str, Any]) -> dict[str, torch.Tensor]:
+    """Those that another rank can load; of a wrapper subclass only a scalar."""
+    views = {name: plain_view(each) for name, each in outputs.items() if torch.is_tensor(each)}
+    scalars = {name: torch.tensor(x.item()) for name, x in views.items() if x.numel() == 1}
+    return scalars | {name: each for name, each in views.items() if type(each) is torch.Tensor}
 
 
 def acts_on_global_step(trainer: Any) -> bool:
