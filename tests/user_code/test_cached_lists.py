@@ -1,4 +1,4 @@
-"""A list that every client fills once with the same entries is a cache, and is not gathered like the steps' outputs."""
+"""A dictionary's list that all clients create with the same arrays is a cache; other lists gather their outputs."""
 
 import pytest
 import torch
@@ -42,13 +42,6 @@ class InNestedDictionary(Masked):
         return self.nested.setdefault(4, {}).setdefault(size, super().masks(size))
 
 
-class InList(Masked):
-    def masks(self, size):
-        if not self.listed:
-            self.listed.extend(super().masks(size))
-        return self.listed
-
-
 def fit(module, ckpt_path=None, batch_size=4, **options):
     trainer = silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=2, num_sanity_val_steps=0, **options)
     trainer.fit(module, DataLoader(SAMPLES, batch_size), DataLoader(SAMPLES[:4], 4), ckpt_path=ckpt_path)
@@ -56,7 +49,7 @@ def fit(module, ckpt_path=None, batch_size=4, **options):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("kind", [InDictionary, InNestedDictionary, InList])
+@pytest.mark.parametrize("kind", [InDictionary, InNestedDictionary])
 def test_validation_finds_one_copy_of_a_cache_also_after_resuming(kind, tmp_path):
     saves = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1)
     expected = fit(Masked()).scores
@@ -83,3 +76,22 @@ def test_equal_outputs_of_one_step_are_gathered_beside_different_ones():
 
     fit(Collecting(), batch_size=16)
     assert lengths == [[48, 48, 3]] * 2
+
+
+@pytest.mark.parametrize(("period", "count"), [(2, 6), (99, 3)])
+def test_equal_outputs_that_only_some_steps_add_are_gathered(period, count):
+    lengths = []
+
+    class Collecting(Masked):
+        def training_step(self, x, batch_idx):
+            if self.training and batch_idx % period == 0:
+                self.listed.append(torch.arange(len(x)))
+                self.by_size.setdefault("labels", []).extend(range(len(x)))
+            return super().training_step(x, batch_idx)
+
+        def on_train_epoch_end(self):
+            lengths.append([len(self.listed), len(self.by_size.pop("labels"))])
+            self.listed.clear()
+
+    fit(Collecting())
+    assert lengths == [[count, 4 * count]] * 2

@@ -15,9 +15,9 @@ from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.clients.values import (
     CONSTANTS,
-    atoms_of,
     entries_of,
     equal,
+    has_entries,
     is_buffer,
     is_object,
     paths_in,
@@ -40,7 +40,6 @@ class Results:
         self._keys: dict[str, dict[Any, None]] = {}  # of each dictionary, in the order of their insertion
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
         self._of_outputs: set[str] = set()  # the places that are known to be no cache of lists
-        self._compared: set[str] = set()  # the lists that were tested for being one
         self._excluded: set[str] = set()
         self._cleared: set[str] = set()  # prefixes of the places in which a hook has ever cleared one
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
@@ -81,7 +80,7 @@ class Results:
                 continue
             earlier, before = self._before.pop(path, (None, ()))
             new = added(before, collection)
-            if new is None or (not new and self._is_filled_once(path, collection)):
+            if new is None:
                 self.exclude(path)
             elif new:
                 grows = before or earlier is collection or (is_entry and len(new) == 1)
@@ -97,18 +96,10 @@ class Results:
                 self._gathered[path] += new
 
     def _differs(self, value: Any, path: str, new: list[Any]) -> bool:
-        """Whether a new collection shows that a value is no cache, in which all clients create the same entries."""
+        """Whether a new collection shows that a value is no cache, in which all clients create the same arrays."""
         collects = can_grow(value) or getattr(value, "default_factory", None) in (list, set, deque)
-        return collects or not equal(new, self._gathered.get(path, new)[: len(new)])
-
-    def _is_filled_once(self, path: str, own: Any) -> bool:
-        """For a turn that adds nothing: whether all clients have filled a list with the same arrays, as a cache."""
-        gathered = self._gathered.get(path, ())
-        if type(own) is not list or not 0 < len(own) < len(gathered) or path in self._compared:
-            return False
-        self._compared.add(path)  # on a GPU, comparing waits
-        has_arrays = any(getattr(atom, "ndim", 0) for atom in atoms_of([*own], self.common))
-        return has_arrays and equal(gathered, own * (len(gathered) // len(own)))
+        has_scalars = not all(has_entries(entry) or getattr(entry, "ndim", 0) for entry in new)  # such as labels
+        return collects or has_scalars or not equal(new, self._gathered.get(path, new)[: len(new)])
 
     def ordered(self, name: str, united: Any) -> Any:
         """The union of the clients' dictionaries, in the order in which they have added the keys."""
