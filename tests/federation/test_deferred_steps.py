@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
+from lightning.pytorch import Callback
 from torch.optim import SGD
 from torch.optim.lr_scheduler import StepLR
 
@@ -64,16 +65,40 @@ def test_it_equals_automatic_optimization(strategy):
     torch.testing.assert_close(fit(Manual, strategy), fit(Automatic, strategy), rtol=0, atol=1e-6)
 
 
+class OneOptimizer(Automatic):
+    automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx))
+        self.optimizers().step()
+        self.lr_schedulers().step()
+
+
+class Clips(OneOptimizer):
+    def on_before_optimizer_step(self, optimizer):
+        torch.nn.utils.clip_grad_norm_(self.parameters(), 0.1)
+
+
+class Clipping(Callback):
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        torch.nn.utils.clip_grad_norm_(module.parameters(), 0.1)
+
+
+def test_a_hook_that_changes_places_with_grokfast_gets_a_warning():
+    with pytest.warns(UserWarning, match="Clips.on_before_optimizer_step runs before Grokfast"):
+        fit(Clips, callbacks=[Grokfast()])
+    with pytest.warns(UserWarning, match="Clipping.on_before_optimizer_step runs before Grokfast"):
+        fit(OneOptimizer, callbacks=[Grokfast(), Clipping()])
+
+
+def test_a_hook_that_keeps_its_place_gets_none(recwarn):
+    fit(OneOptimizer, callbacks=[Clipping(), Grokfast()])
+    fit(Clips)
+    assert not [each for each in recwarn if "runs before" in str(each.message)]
+
+
 def test_grokfast_filters_the_exchanged_gradient():
-    class OneOptimizer(Automatic):
-        automatic_optimization = False
-
-        def training_step(self, batch, batch_idx):
-            self.zero_grad()
-            self.manual_backward(super().training_step(batch, batch_idx))
-            self.optimizers().step()
-            self.lr_schedulers().step()
-
     manual, automatic = (fit(each, callbacks=[Grokfast(alpha=0.8, lamb=0.5)]) for each in (OneOptimizer, Automatic))
     torch.testing.assert_close(manual, automatic, rtol=0, atol=1e-6)
 

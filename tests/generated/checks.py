@@ -487,7 +487,7 @@ class Trial(RankChecks):
         if any("so this one step is inexact" in text for text in run.warnings):
             raise Skipped("SAM has warned that a layer was unfrozen within an accumulation window")
         plain.bytes = run.bytes
-        with unless_warned(run, *of_late_schedulers(p), *of_left_gradients(p)):
+        with unless_warned(run, *of_late_schedulers(p), *of_left_gradients(p), "EControlStrategy filters gradients"):
             self.same_as(plain, run, 1e-8)
             compare_outputs(run.outputs, plain.outputs)
 

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.steps.direct_calls import call_closure
-from lightning_fed.federation.steps.hooks_in_use import GradientFilter
+from lightning_fed.federation.steps.hooks_in_use import GradientFilter, hooks_after_filters
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.module_state.shared_values import parameters_of
@@ -117,6 +117,12 @@ class DeferredSteps(ManualSteps):
                 optimizer.step(closure=closure)
 
     def _defer_hook(self, trainer: Any, module: LightningModule, optimizer: Optimizer) -> None:
+        if not self._hooked and (later := hooks_after_filters(module)):
+            rank_zero_warn(
+                f"{self._name} filters gradients after their exchange, so under manual optimization {later[0]} runs "
+                f"before {type(self._filters()[0]).__name__}, and not after it as in Lightning. If that order matters, "
+                "use automatic optimization, FedAvg or gossip."
+            )
         self._hooked[optimizer] = trainer.global_step
 
     def _filters(self) -> list[GradientFilter]:
