@@ -98,6 +98,21 @@ def test_a_shared_number_that_times_writes_gets_a_warning(callback):
         fit(callback, 3)
 
 
+@pytest.mark.parametrize(("counter", "warns"), [("calls", True), ("global_step", False)])
+def test_a_shared_number_that_times_logs_gets_a_warning(counter, warns, recwarn):
+    class LogsEveryFourth(Callback):
+        calls = 0
+
+        def on_after_backward(self, trainer, module):
+            self.calls += 1
+            if (self.calls if counter == "calls" else trainer.global_step) % 4 == 0:
+                module.log("norm", module.net.bias.grad.norm())
+
+    fit(LogsEveryFourth, 3)
+    text = "A callback logs for only some clients of a step and updates LogsEveryFourth.calls"
+    assert sum(str(each.message).startswith(text) for each in recwarn) == warns
+
+
 EFFECTS = {
     "buffers": lambda module, batch, value: module.center.fill_(value),
     "buffers, by assignment": lambda module, batch, value: setattr(module, "center", module.center * 0 + value),

@@ -133,6 +133,7 @@ class ClientLogs:
         resumed_step: likewise, of the run that this one resumes, until they are published.
         of_wave: a step runs for several clients at once.
         batch_size: the last one that the current step has passed to ``self.log``.
+        num_values: how many have been logged so far.
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
         read_from_others: the names of the Trainer's metrics that clients have read without having their own value.
@@ -154,6 +155,7 @@ class ClientLogs:
     _suffix: str = ""
     _is_padding: bool = False
     batch_size: int | None = field(default=None, init=False)
+    num_values: int = field(default=0, init=False)
     also_into: Logs | None = field(default=None, init=False)
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
     warns_of_synced_steps: bool = field(default=False, init=False)
@@ -248,6 +250,7 @@ class ClientLogs:
                 "the first rank, since ranks may have unequal numbers of minibatches. Epoch values cover all ranks."
             )
         self.batch_size = batch_size or self.batch_size
+        self.num_values += 1
         value = whole_of(value)  # such as the norm of a sharded gradient
         name += self._suffix if add_dataloader_idx else ""
         if self._suffix and not add_dataloader_idx:

@@ -1,10 +1,11 @@
-"""Notices a callback that affects training and keeps state of all clients, as adaptive clipping does."""
+"""Notices a callback that keeps state of all clients and affects training, as adaptive clipping does, or the logs."""
 
 from __future__ import annotations
 
 import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
@@ -37,12 +38,17 @@ class CallbackState:
         self._name, self._callback, self._local, self._is_handled = name, callback, local, is_handled
         self._changes, self._calls = Counter[str](), 0
         self._state = self._effect = ""
+        self._step: tuple[int, int] | None = None
+        self._logged: dict[str, Counter[int]] = {}  # by hook, the number of values logged for each client of that step
 
     def run(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a hook. The fit's first step is not examined, since it may set the callback up."""
         local = self._local
-        is_due = local.part is not None and local.bank.own.compares_all and local.federation.position.previous_step
-        if self._effect or not is_due:
+        if self._effect or local.part is None:
+            return hook(*args, **kwargs)
+        if self._state and not self._is_handled():
+            hook = partial(self._counting_logs, name, hook)
+        if not (local.bank.own.compares_all and local.federation.position.previous_step):
             return hook(*args, **kwargs)
         read = self._effects_reader(name) if self._state else self._read_state
         before, result = read(), hook(*args, **kwargs)
@@ -50,11 +56,22 @@ class CallbackState:
             if not equal(before.get(key, now), now):
                 self._changes[key] += 1
                 if self._state:
-                    self._warn(key)
+                    self._warn(f"changes {key}", "the change depends on that, as in adaptive clipping")
                     break
                 if type(now) is not bool or self._changes[key] > 2:  # not a flag that is set once
                     self._state = key
                     break
+        return result
+
+    def _counting_logs(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """A shared counter that decides when to log is due for only some clients of a step."""
+        logs, joint = self._local.logs, self._local.federation.position.joint_batch
+        if self._step != (joint.round, joint.index):
+            if any(len({*counts.values()}) > 1 for counts in self._logged.values()):
+                self._warn("logs for only some clients of a step", "that decides when it logs")
+            self._step, self._logged = (joint.round, joint.index), {}
+        before, result = logs.num_values, hook(*args, **kwargs)
+        self._logged.setdefault(name, Counter())[self._local.part.client] += logs.num_values - before
         return result
 
     def _read_state(self) -> dict[str, Any]:
@@ -84,11 +101,11 @@ class CallbackState:
             }
         return lambda: {effect: read() for effect, read in readers.items()}
 
-    def _warn(self, effect: str) -> None:
+    def _warn(self, effect: str, condition: str) -> None:
         self._effect = effect
         warnings.warn(
-            f"A callback changes {effect} and updates {self._state.removeprefix(PREFIX)}, which all clients of a "
-            "process share. If the change depends on that, as in adaptive clipping, clients affect each other. "
+            f"A callback {effect} and updates {self._state.removeprefix(PREFIX)}, which all clients of a "
+            f"process share. If {condition}, clients affect each other. "
             "Move the hook and its state into the module, where each client has its own.",
             stacklevel=1,
         )
