@@ -58,6 +58,44 @@ def test_validation_finds_one_copy_of_a_cache_also_after_resuming(kind, tmp_path
         assert fit(kind(), tmp_path / f"step={step}.ckpt").scores[-1] == expected[-1]
 
 
+class InList(Masked):
+    def masks(self, size):
+        if not self.listed:
+            self.listed.extend(super().masks(size))
+        return self.listed
+
+
+class OnePerStep(Masked):
+    def masks(self, size):
+        if self.training and len(self.listed) < 2:
+            self.listed.append(0.5 + len(self.listed))
+        return self.listed
+
+
+class OfNumbers(Masked):
+    def masks(self, size):
+        return self.by_size.setdefault(size, [1.0, 2.0])
+
+
+@pytest.mark.parametrize("limit_val_batches", [0, 1])
+@pytest.mark.parametrize(("kind", "name"), [(InList, "listed"), (OnePerStep, "listed"), (OfNumbers, "by_size.4")])
+def test_a_cache_that_shows_all_copies_gets_a_warning(kind, name, limit_val_batches):
+    with pytest.warns(UserWarning, match=f"have added the same entries to '{name}' for every client"):
+        fit(kind(), limit_val_batches=limit_val_batches)
+
+
+@pytest.mark.filterwarnings("error:Training steps have added the same")
+@pytest.mark.parametrize(("period", "is_constant", "count"), [(1, True, 24), (2, True, 12), (99, False, 6)])
+def test_a_history_gets_none(period, is_constant, count):
+    class Collecting(Masked):
+        def training_step(self, x, batch_idx):
+            if self.training and batch_idx % period == 0:
+                self.listed.append(len(x) if is_constant else x)
+            return super().training_step(x, batch_idx)
+
+    assert len(fit(Collecting()).listed) == count
+
+
 def test_equal_outputs_of_one_step_are_gathered_beside_different_ones():
     lengths = []
 

@@ -345,6 +345,7 @@ class CombinedValues:
     def add_up(self) -> None:
         """The fit is over: turn integers into totals, but keep the mean in a callback, whose schedule may continue."""
         self.take_written()
+        self._warn_of_copies()
         numbers, sizes = self._without_sizes(self.numbers())  # a resumed fit without steps has combined nothing
         numbers, sizes = numbers | self._numbers, (sizes - self._numbers.keys()) | self._sizes
         for name in (name for name in self._combined() if name not in sizes):
@@ -369,6 +370,7 @@ class CombinedValues:
     def unnoticed(self) -> Iterator[None]:
         """Inside, the consensus model is evaluated, and what that writes reaches no client."""
         self.take_written()
+        self._warn_of_copies()
         yield
         names = []
         for name, _, now in self._written():
@@ -383,6 +385,10 @@ class CombinedValues:
                 "keeps its own, so unlike in plain Lightning training goes on only from what the sanity check has "
                 "changed on its rank. Change it only if self.training."
             )
+
+    def _warn_of_copies(self) -> None:
+        for name in self.results():
+            self._results.warn_of_copies(name, self._all_of(name))
 
     def saved_names(self) -> list[str]:
         """The places that mean the same in another process: neither results nor flags of hooks."""

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Container, Iterator
 from typing import Any
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.callback_numbers import OUTSIDE
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
@@ -41,6 +42,7 @@ class Results:
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
         self._of_outputs: set[str] = set()  # the places that are known to be no cache of lists
         self._excluded: set[str] = set()
+        self._settled: dict[str, bool] = {}  # of those that a step has left as they were: whether none has grown since
         self._cleared: set[str] = set()  # prefixes of the places in which a hook has ever cleared one
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
 
@@ -82,7 +84,12 @@ class Results:
             new = added(before, collection)
             if new is None:
                 self.exclude(path)
-            elif new:
+            elif not new:
+                if before:
+                    self._settled.setdefault(path, True)
+            else:
+                if before and path in self._settled:
+                    self._settled[path] = False
                 grows = before or earlier is collection or (is_entry and len(new) == 1)
                 if initial is not None and name not in self._of_outputs and (grows or self._differs(value, path, new)):
                     self._of_outputs.add(name)
@@ -100,6 +107,22 @@ class Results:
         collects = can_grow(value) or getattr(value, "default_factory", None) in (list, set, deque)
         has_scalars = not all(has_entries(entry) or getattr(entry, "ndim", 0) for entry in new)  # such as labels
         return collects or has_scalars or not equal(new, self._gathered.get(path, new)[: len(new)])
+
+    def warn_of_copies(self, name: str, values: list[Any]) -> None:
+        """A list that the clients have filled alike and then left alone may be a cache; ``values`` are theirs."""
+        if name.startswith(OUTSIDE) or f"{name}." in self._cleared or not any(self._settled.values()):
+            return
+        held = [{path: each for path, each, _ in self._collections_in(name, value)} for value in values]
+        for path in {path for each in held for path in each if self._settled.get(path) and path in self}:
+            first, *others = [each[path] for each in held if each.get(path)] or [set()]
+            is_repeated = not isinstance(first, set) and len(self._gathered[path]) > len(first)
+            if is_repeated and others and all(equal(first, each) for each in others):
+                self._settled[path] = False
+                rank_zero_warn(
+                    f"Training steps have added the same entries to {path.replace(CONTENTS, '')!r} for every client. "
+                    "Outside these steps it shows all clients' copies. If it is a cache, fill it in setup, or assign "
+                    "the finished list as an attribute."
+                )
 
     def ordered(self, name: str, united: Any) -> Any:
         """The union of the clients' dictionaries, in the order in which they have added the keys."""
