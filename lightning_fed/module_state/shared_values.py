@@ -16,7 +16,7 @@ from io import IOBase
 from operator import length_hint
 from queue import Queue
 from threading import Thread
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, MethodWrapperType, ModuleType, SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -32,13 +32,12 @@ from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import (
+    INFRASTRUCTURE,
     LIBRARIES,
-    RESOURCES,
-    attributes_of,
     closure_of,
     has_dict,
     is_ours,
-    is_plain_class,
+    is_plain_object,
     walk,
 )
 from lightning_fed.module_state.tensor_subclasses import is_variable
@@ -56,6 +55,9 @@ OTHER_HOOKS = (
 OPAQUE = (Distribution, Transform, Queue, LRScheduler)  # clients share these, although the module holds them
 PRINTED = ("omegaconf", "pandas", "array", "fractions", "decimal")  # likewise; they are compared as text
 IMMUTABLE = (frozenset, range, slice)  # likewise
+WITH_OWN_RULES = (type, nn.Module, Optimizer, LRScheduler)
+# Instances of their classes report, or are parts of the Trainer.
+REPORTING = {*(INFRASTRUCTURE - LIBRARIES), "lightning", "pytorch_lightning", "logging", "tqdm", "wandb"}
 HOLDERS = (SimpleNamespace, Namespace, Dataset, Distribution, Transform)
 FRAMEWORK = {*vars(LightningModule())}
 MODULE_ATTRIBUTE = "the module's attribute"
@@ -106,6 +108,8 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     for path, value in held:
         if id(value) in of_hooks and is_users(type(value).__module__) and not isinstance(value, (nn.Module, Callback)):
             owners[f"{path}.{type(value).__name__}"] = value
+        elif is_printed(value):
+            yield (ATTACHED, path), hash(str(value))
         elif is_unsearched(value) or (
             isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers
         ):
@@ -116,8 +120,6 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             yield from itertools.islice(walk([((ATTACHED, f"{path}.state"), value.state)], references), MAX_ENTRIES)
         elif inner := [*hidden_in(path, value)]:
             yield from itertools.islice(walk(inner, partial(entries_outside, own)), MAX_ENTRIES)
-        elif is_printed(value):
-            yield (ATTACHED, path), hash(str(value))
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():
@@ -127,16 +129,22 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
 
 
 def is_unsearched(value: Any) -> bool:
-    """Whether it is a dataset or has a lock, as a replay buffer may. What owns a file or a thread only reports."""
-    kind: Any = type(value)
-    resources = [x for x in attributes_of(value).values() if isinstance(x, RESOURCES)] if is_plain_class(kind) else []
-    has_only_locks = bool(resources) and not any(isinstance(x, (IOBase, Thread)) for x in resources)
-    return (has_only_locks or isinstance(value, Dataset)) and not is_ours(kind)
+    """Whether it has a lock or a library's base class, as a sampler does. What owns a file or a thread only reports."""
+    kinds = type(value).__mro__
+    if not has_dict(value) or is_plain_object(value) or isinstance(value, WITH_OWN_RULES) or is_ours(kinds[0]):
+        return False
+    is_program = is_users(kinds[0].__module__) and {*map(package_of, kinds)}.isdisjoint(REPORTING)
+    reports = any(isinstance(each, (IOBase, Thread)) for each in vars(value).values())
+    return isinstance(value, Dataset) or (is_program and not reports)
+
+
+def package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
 
 
 def is_printed(value: Any) -> bool:
     """Whether clients share it and its text tells its value. Some YAML parsers return a subclass of ``float``."""
-    package = str(type(value).__module__).partition(".")[0]
+    package = package_of(type(value))
     is_number = isinstance(value, (int, float)) and is_users(package) and not isinstance(value, Enum)
     return is_number or package in PRINTED or isinstance(value, IMMUTABLE)
 
@@ -148,7 +156,10 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def hidden_in(path: str, value: Any) -> Found:
     """The contents of a container that the search for per-client state does not enter."""
     if isinstance(value, partial) and not is_ours(value.func):
-        yield from (((ATTACHED, f"{path}.{key}"), getattr(value, key)) for key in ("args", "keywords"))
+        yield (ATTACHED, f"{path}.args"), value.args
+    elif isinstance(value, (MethodType, BuiltinMethodType, MethodWrapperType)):
+        if not isinstance(value.__self__, (dict, list, deque)):  # such as `history.append`
+            yield (ATTACHED, f"{path}.__self__"), value.__self__
     elif isinstance(value, bytearray):
         yield (ATTACHED, path), zlib.crc32(value[:MAX_NUMBERS])
     elif isinstance(value, WeakKeyDictionary):

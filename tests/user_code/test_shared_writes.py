@@ -6,6 +6,7 @@ import queue
 import random
 import threading
 import warnings
+from contextlib import ContextDecorator
 from fractions import Fraction
 from functools import partial
 from types import MappingProxyType
@@ -28,7 +29,7 @@ from leaking_programs import (
     regression,
 )
 from lightning.fabric.utilities.data import AttributeDict
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from lightning_fed import FedAvgStrategy
 
@@ -125,6 +126,14 @@ class Replay(Dataset):
     position = 0
 
 
+class Curriculum(Sampler):
+    position = 0
+
+
+class Scope(ContextDecorator):
+    position = 0
+
+
 class Locked:
     def __init__(self):
         self.lock, self.position = threading.Lock(), 0
@@ -143,13 +152,17 @@ def step_optimizer(net, x):
 @pytest.mark.parametrize(
     ("make", "change", "name"),
     [
-        (lambda: partial(add_mean, [0.0]), lambda net, x: net.value(x), "value.args[0][0]"),
+        (lambda: partial(torch.Tensor.add_, torch.zeros(1)), lambda net, x: net.value(1), "value.args[0]"),
+        (lambda: random.Random(0).random, lambda net, x: net.value(), "value.__self__"),
+        (lambda: np.random.default_rng(0).normal, lambda net, x: net.value(), "value.__self__"),
+        (lambda: itertools.count().__next__, lambda net, x: net.value(), "value.__self__"),
+        (Curriculum, count, "value.position"),
+        (Scope, count, "value.position"),
         (array_of_lists, lambda net, x: add_mean(net.value[0], x), "value[0][0]"),
         (lambda: WeakKeyDictionary({Holds: [0.0]}), lambda net, x: add_mean(net.value[Holds], x), "value[0][0]"),
         (lambda: torch.optim.SGD([torch.zeros(1, requires_grad=True)]), step_optimizer, "value.param_groups"),
         (lambda: torch.optim.Adam([torch.nn.Parameter(torch.zeros(1))]), step_optimizer, "value.state[...]['step']"),
         (bytearray, lambda net, x: net.value.append(1), "value"),
-        (lambda: partial(max, default=0), lambda net, x: net.value.keywords.update(default=x), "keywords['default']"),
         (lambda: array.array("d"), lambda net, x: net.value.append(x.mean()), "value"),
         (lambda: Fraction(1), lambda net, x: setattr(net, "value", net.value / 2), "value"),
         (frozenset, lambda net, x: setattr(net, "value", net.value | {len(net.value)}), "value"),
@@ -166,6 +179,11 @@ def test_the_object_of_a_library_is_shared(make, change, name):
     (message,) = warnings_of(Holds(make(), change))
     assert "the attribute Holds.net." in message and f"{name}, " in message
     assert not warnings_of(Holds(make(), lambda net, x: None))
+
+
+@pytest.mark.parametrize("function", [random.random, np.random.rand, partial(HISTORY.append, 0.0)])
+def test_a_bound_method_of_a_global_generator_or_a_history_gets_no_warning(function):
+    assert not warnings_of(Holds(function, lambda net, x: net.value()))
 
 
 @pytest.mark.parametrize("owner", [lambda net: net[0].weight, type], ids=["parameter", "class"])

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from itertools import chain
-from types import MethodType
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,7 +15,14 @@ from torchmetrics import Metric, MetricCollection
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS, Link, Place
 from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, is_constant, is_leaf, is_stable_key
-from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours, is_plain_object
+from lightning_fed.module_state.objects import (
+    MAX_DEPTH,
+    attributes_of,
+    bound_to,
+    has_own_attributes,
+    is_ours,
+    is_plain_object,
+)
 from lightning_fed.module_state.references import References, contents_of
 from lightning_fed.module_state.script_modules import stores_of
 from lightning_fed.module_state.tensor_subclasses import is_sharded
@@ -149,11 +155,10 @@ class ObjectGraph:
         entries = dict.values(collection) if isinstance(collection, dict) else collection
         if len(collection) <= LARGE or is_leaf(next(iter(entries))):
             self._queue += [(place, path, child, depth + 1) for path, child in place.children(collection)]
-        if place.id in self._known:
-            return
-        self.stores.append(place)
-        if isinstance(collection, dict) and getattr(collection, "__dict__", collection) is not collection:
-            self.stores.append(Place(self.paths[id(collection)], vars(collection), "", collection, place.link))
+        if place.id not in self._known:
+            self.stores.append(place)
+        if has_own_attributes(collection):
+            self._add_store(Place(self.paths[id(collection)], vars(collection), "", collection, place.link), depth)
 
     def has_room_for_tensors(self) -> bool:
         """Whether there are parameters or buffers outside the rows, or tensors or empty places in a plain object."""
@@ -221,7 +226,7 @@ class ObjectGraph:
 
 def is_searched(value: Any) -> bool:
     """Whether a value may add something to the graph."""
-    is_mutable = isinstance(value, (*COLLECTIONS, tuple, MethodType, nn.Module, Tensor)) or is_leaf(value)
+    is_mutable = isinstance(value, (*COLLECTIONS, tuple, nn.Module, Tensor)) or is_leaf(value) or bool(bound_to(value))
     return (is_mutable or is_plain_object(value)) and not is_ours(type(value))
 
 
