@@ -1,13 +1,18 @@
 """A large frozen base model is not read after every step, yet a step that changes it is reported."""
 
+import copy
+
 import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
+from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.data import DataLoader
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
+from lightning_fed.data import ClientLoaders
 
 
 class WithBase(Classifier):
@@ -62,3 +67,38 @@ def test_a_callback_may_write_between_epochs():
     module.base.zero_()
     fit(module, callbacks=[writes])
     assert module.base.sum() == 2
+
+
+class WithAverage(LightningModule):
+    """The average covers the frozen base too, where rounding changes it."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(50, 50).requires_grad_(False), nn.Tanh(), nn.Linear(50, 1))
+        self.average = copy.deepcopy(self.net).requires_grad_(False)
+
+    def training_step(self, x):
+        return (self.net(x) - self.average(x) - 1).square().mean()
+
+    def on_train_batch_end(self, *_):
+        for slow, fast in zip(self.average.parameters(), self.net.parameters()):
+            slow.mul_(0.9).add_(0.1 * fast.detach())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.net[2].parameters(), 0.05)
+
+
+@pytest.mark.parametrize("kind", [FedAvgStrategy, DFedSAMStrategy])
+def test_a_moving_average_may_include_the_base_also_after_resuming(kind, tmp_path):
+    loader = DataLoader(torch.randn(12, 50, generator=torch.Generator().manual_seed(0)), 4)
+
+    def trained(num_clients, max_epochs=2, path=None):
+        trainer = silent_trainer(kind() if num_clients else "auto", max_epochs=max_epochs)
+        trainer.fit(WithAverage(), ClientLoaders([loader] * num_clients) if num_clients else loader, ckpt_path=path)
+        return trainer
+
+    trained(3, 1).save_checkpoint(tmp_path / "first.ckpt")
+    expected = trained(0 if kind is FedAvgStrategy else 1).lightning_module.state_dict()
+    for path in (None, tmp_path / "first.ckpt"):
+        torch.testing.assert_close(trained(3, path=path).lightning_module.state_dict(), expected)

@@ -139,7 +139,18 @@ class LeafWatcher:
                 watch.is_read = not watch.is_on_host and watch.mark == mark(watch.value)
                 self._take_baseline(watch)
         self._trusts_tracker |= bool(self.watches)
+        if lost := [watch for watch in found if not watch.has_copy]:
+            self._copy_from_twins(lost, found)
         return found
+
+    def _copy_from_twins(self, lost: list[Watch], changed: list[Watch]) -> None:
+        """A moving average of a model with a large frozen base began as that base, which still has those values."""
+        shapes, others = {watch.value.shape for watch in lost}, {*self.watches.values()}.difference(changed)
+        twins = [each.data for each in others if each.places[0].is_frozen and each.value.shape in shapes]
+        by_summary = {(twin.shape, twin.dtype, summary_of(twin).item()): twin for twin in twins}
+        for watch in lost:
+            if (twin := by_summary.get((watch.value.shape, watch.dtype, watch.baseline.item()))) is not None:
+                watch.has_copy, watch.baseline = True, copied(twin)
 
     def verify(self) -> None:
         """Check the tensors that were assumed to be unchanged, and stop tracking until the next refresh.
