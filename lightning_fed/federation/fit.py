@@ -76,9 +76,9 @@ class Fit:
         replace_infinite_weights(federation)
         federation.bank.frozen_after_fit = None
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
-        federation.bank.training.use(
-            trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
-        )
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        are_reset = federation.policy.optimizer_state == "reset"
+        federation.bank.training.use(trainer.optimizers, scaler, keep_gradients, are_reset=are_reset)
         scale_rates(federation, trainer.optimizers, self.patches)
         self.joint_step = federation.class_for(JointStep)(federation, module)
         self.running = RunningValues(module, self.joint_step.local.logs)

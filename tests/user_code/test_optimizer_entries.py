@@ -4,6 +4,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -114,3 +115,43 @@ def test_a_hook_may_remove_a_group_that_has_entries():
     data = ClientLoaders([torch.ones(3)] * 2, batch_size=1)
     silent_trainer(FedAvgStrategy(optimizer_state="keep")).fit(module := Removes(), data)
     assert [weight.item() for weight in module.weights] == [9, 3]
+
+
+class StartsLazily(torch.optim.SGD):
+    """A flag records that it has created its state, a sum of gradients."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, 1.0)
+        self.has_started = False
+
+    def step(self, closure):
+        closure()
+        (weight,) = self.param_groups[0]["params"]
+        if not self.has_started:
+            self.has_started, self.state[weight]["sum"] = True, torch.zeros_like(weight)
+        weight.data -= self.state[weight]["sum"].add_(weight.grad)
+
+
+class ReadsFlag(Module):
+    def on_train_epoch_end(self):
+        pass
+
+    def validation_step(self, x):
+        optimizer = self.trainer.optimizers[0]
+        self.seen.append(float(optimizer.state[self.weight]["sum"]) if optimizer.has_started else None)
+
+    def configure_optimizers(self):
+        return StartsLazily(self.parameters())
+
+
+@pytest.mark.parametrize(("state", "weight", "seen"), [("reset", 12, [None, None]), ("keep", 21, [-3, -6])])
+def test_a_flag_is_reset_with_the_state_also_after_resuming(state, weight, seen, tmp_path):
+    def trained(path=None, **flags):
+        loader = torch.utils.data.DataLoader(torch.ones(3))
+        trainer = silent_trainer(FedAvgStrategy(optimizer_state=state), max_epochs=2, num_sanity_val_steps=0, **flags)
+        trainer.fit(module := ReadsFlag(None), ClientLoaders([loader] * 2), [torch.ones(1)], ckpt_path=path)
+        return module
+
+    saves = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1)
+    for module in (trained(callbacks=[saves], enable_checkpointing=True), trained(tmp_path / "step=2.ckpt")):
+        assert (module.weight.item(), module.seen) == (weight, seen)

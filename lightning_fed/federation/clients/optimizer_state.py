@@ -30,7 +30,7 @@ from lightning_fed.federation.clients.values import (
     refill,
 )
 from lightning_fed.module_state.checksums import mark
-from lightning_fed.module_state.objects import added_attributes
+from lightning_fed.module_state.objects import OF_OPTIMIZERS, added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
 from lightning_fed.module_state.shared_values import parameters_of
 
@@ -161,11 +161,6 @@ def copy_of(places: Places) -> Places:
     return {at: {**place} for at, place in places.items()}
 
 
-def is_entry(place: int, value: Any) -> bool:
-    """Whether a value can be a client's. Of attributes numbers can, such as a count of steps; others are torch's."""
-    return place != ATTRIBUTES or type(value) in (int, float) or isinstance(value, Tensor)
-
-
 def is_mutable(value: Any) -> bool:
     """Whether it is data that can change in place, without parameters or opaque objects."""
     if is_constant(value) or type(value) is tuple:
@@ -182,10 +177,11 @@ class GroupEntries:
     Args:
         optimizers: whose groups.
         are_shared: several clients take turns in them.
+        are_reset: each round starts with new states.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool) -> None:
-        self.optimizers, self._are_shared = optimizers, are_shared
+    def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool, are_reset: bool) -> None:
+        self.optimizers, self._are_shared, self._are_reset = optimizers, are_shared, are_reset
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
@@ -253,12 +249,18 @@ class GroupEntries:
                 continue
             for key, value in place.items():
                 is_passed_on = owner is not main and key == "lr"  # a wrapper may copy the common rate
-                if is_entry(index, value) and not is_passed_on and (key not in old or differs(value, old[key])):
+                is_entry = index != ATTRIBUTES or self._is_state(key, value)
+                if is_entry and not is_passed_on and (key not in old or differs(value, old[key])):
                     self._initial_of(owner).setdefault(index, {}).setdefault(key, old.get(key, ABSENT))
                     replaced |= {key} if index == ATTRIBUTES else set()
         for owner, marks in hidden.items():
             if written := {name for name, _ in hidden_state(owner) - marks} - replaced:
                 self._report_hidden(owner, min(written), is_error=self._are_shared and owner in (optimizer, main))
+
+    def _is_state(self, attribute: str, value: Any) -> bool:
+        """Numbers are, such as a count of steps. A flag may record that the state exists, and is reset with it."""
+        is_flag = type(value) is bool and self._are_reset and attribute not in OF_OPTIMIZERS
+        return is_flag or type(value) in (int, float) or isinstance(value, Tensor)
 
     def _report_hidden(self, optimizer: Optimizer, name: str, is_error: bool) -> None:
         problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{name}`, outside of its `state`"

@@ -79,7 +79,14 @@ class TrainingStates:
         self.model, self._last = MAIN, -1
         self.use([], scaler=None, keep_gradients=False)
 
-    def use(self, optimizers: list[Optimizer], scaler: torch.amp.GradScaler | None, keep_gradients: bool) -> None:
+    def use(
+        self,
+        optimizers: list[Optimizer],
+        scaler: torch.amp.GradScaler | None,
+        keep_gradients: bool,
+        *,
+        are_reset: bool = False,
+    ) -> None:
         """Give every client its own state in these optimizers and this loss scaler.
 
         What an optimizer later adds to its parameter groups (some count their steps there) is a client's too.
@@ -87,7 +94,7 @@ class TrainingStates:
         self.before_reset()  # a new fit finds nothing of an earlier one
         self.given, self.optimizers = list(optimizers), with_inner(optimizers, in_collections=True)
         self.scaler, self.keep_gradients = scaler, keep_gradients
-        self.entries = GroupEntries(self.optimizers, are_shared=len(self._clients) > 1)
+        self.entries = GroupEntries(self.optimizers, are_shared=len(self._clients) > 1, are_reset=are_reset)
         pairs = combinations(self.optimizers, 2)
         self._wrappers = [(outer, inner) for outer, inner in pairs if outer.param_groups is inner.param_groups]
         # What constructors have put there; empty but for a few optimizers.
