@@ -120,6 +120,9 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
             yield from itertools.islice(walk([((ATTACHED, f"{path}.state"), value.state)], references), MAX_ENTRIES)
         elif inner := [*hidden_in(path, value)]:
             yield from itertools.islice(walk(inner, partial(entries_outside, own)), MAX_ENTRIES)
+    for optimizer in getattr(trainer, "optimizers", ()):  # whose numbers are per client
+        streams = ((key, x) for key, x in vars(optimizer).items() if is_generator(x) or isinstance(x, Iterator))
+        yield from (((ATTACHED, f"{type(optimizer).__name__}.{key}"), each) for key, each in streams)
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():

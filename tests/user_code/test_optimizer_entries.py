@@ -1,5 +1,8 @@
 """What an optimizer's step writes into its attributes and parameter groups, as epoch hooks see it."""
 
+import itertools
+from types import SimpleNamespace
+
 import pytest
 import torch
 from federations import silent_trainer
@@ -155,3 +158,23 @@ def test_a_flag_is_reset_with_the_state_also_after_resuming(state, weight, seen,
     saves = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1)
     for module in (trained(callbacks=[saves], enable_checkpointing=True), trained(tmp_path / "step=2.ckpt")):
         assert (module.weight.item(), module.seen) == (weight, seen)
+
+
+@pytest.mark.parametrize(
+    ("make", "use", "text"),
+    [
+        (torch.Generator, lambda kept: torch.rand(1, generator=kept), "change the attribute Keeps.kept, which"),
+        (itertools.count, next, "change the attribute Keeps.kept, which"),
+        (lambda: SimpleNamespace(sum=torch.zeros(2)), lambda kept: kept.sum.add_(1), "Keeps keeps tensors in `kept`"),
+    ],
+)
+def test_what_clients_share_in_an_optimizer_gets_a_warning(make, use, text):
+    class Keeps(Counts):
+        def step(self, closure):
+            use(self.kept)
+            super().step(closure)
+
+    module = Module(id)
+    module.configure_optimizers = lambda: vars(optimizer := Keeps(module.parameters())).update(kept=make()) or optimizer
+    with pytest.warns(UserWarning, match=text):
+        silent_trainer(FedAvgStrategy()).fit(module, ClientLoaders([torch.utils.data.DataLoader(torch.ones(3))] * 2))

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
@@ -25,6 +25,7 @@ from lightning_fed.federation.clients.values import (
     inner_of,
     is_constant,
     is_leaf,
+    is_object,
     marks_of,
     named_tensors,
     refill,
@@ -135,7 +136,8 @@ def hidden_state(optimizer: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
     """The name and the mark of each tensor that an optimizer keeps outside its ``state``, other than parameters."""
     attributes = added_attributes(optimizer).items()
     found = [(name, tensor) for name, value in attributes for _, tensor in named_tensors(value)]
-    return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
+    found += [(name, x) for name, value in attributes if is_object(value) for x in atoms_of(value)]
+    return {(name, mark(tensor)) for name, tensor in found if torch.is_tensor(tensor) and is_leaf(tensor)}
 
 
 MUTABLE = "lr", "betas"  # hyperparameters that may be changed in place
@@ -259,13 +261,13 @@ class GroupEntries:
 
     def _is_state(self, attribute: str, value: Any) -> bool:
         """Numbers are, such as a count of steps. A flag may record that the state exists, and is reset with it."""
-        is_flag = type(value) is bool and self._are_reset and attribute not in OF_OPTIMIZERS
+        is_flag = type(value) in (bool, str) and self._are_reset and attribute not in OF_OPTIMIZERS
         return is_flag or type(value) in (int, float) or isinstance(value, Tensor)
 
     def _report_hidden(self, optimizer: Optimizer, name: str, is_error: bool) -> None:
         problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{name}`, outside of its `state`"
         fix = "Use another optimizer. If it averages weights, use Lightning's EMAWeightAveraging callback instead."
-        if is_error:
+        if is_error and not is_object(getattr(optimizer, name)):
             raise ValueError(f"{problem}, so the clients of a rank would share them. {fix}")
         effect = "the clients of a rank share them" if self._are_shared else "each rank has those of its own client"
         rank_zero_warn(f"{problem}, so checkpoints omit them, and {effect}. {fix}")
