@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from types import FunctionType
 from typing import Any
@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import LambdaLR, MultiStepLR, OneCycleLR, ReduceLR
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.module_state.objects import closure_of, walk
+from lightning_fed.module_state.outside_state import OutsideState
 
 
 def warn_of_schedule_length(
@@ -72,7 +73,7 @@ def is_open_ended(scheduler: Any, steps: int) -> bool:
     """Whether a ``LambdaLR`` has no length: it does not decay within these steps, or goes on decaying after them."""
     if isinstance(scheduler, LambdaLR):
         with suppress(Exception):  # a function that is undefined later on has a length
-            factors = [scheduler.lr_lambdas[0](steps * eighths // 8) for eighths in range(25)]
+            factors = factors_at(scheduler, [steps * eighths // 8 for eighths in range(25)])
             within, later = factors[:9], factors[9:]
             return within == sorted(within) or (later == sorted(later, reverse=True) and later[0] > later[-1] > 0)
     return False
@@ -85,6 +86,17 @@ def decays_between(scheduler: Any, start: int, stop: int) -> bool:
         return any(start < step < stop for step in milestones)
     if isinstance(scheduler, LambdaLR) and stop > 1.2 * start:
         with suppress(Exception):  # the function need not be defined beyond the end of the fit
-            factor = scheduler.lr_lambdas[0]
-            return factor(start) > 0.4 * factor(start // 2) and 0 <= factor(stop) < 0.2 * factor(start)
+            halfway, first, last = factors_at(scheduler, [start // 2, start, stop])
+            return first > 0.4 * halfway and 0 <= last < 0.2 * first
     return False
+
+
+def factors_at(scheduler: LambdaLR, steps: list[int]) -> list[float]:
+    """Call the function, and undo what that changes. Raises a ValueError if it may advance an iterator."""
+    state = OutsideState(factor := scheduler.lr_lambdas[0], (), ())
+    if state.iterators:
+        raise ValueError(state.iterators[0])
+    with ExitStack() as undo:
+        for watch in state.watches:
+            undo.callback(watch.undo, watch.read())
+        return [*map(factor, steps)]
