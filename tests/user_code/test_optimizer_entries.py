@@ -160,6 +160,13 @@ def test_a_flag_is_reset_with_the_state_also_after_resuming(state, weight, seen,
         assert (module.weight.item(), module.seen) == (weight, seen)
 
 
+@pytest.mark.parametrize(("state", "clients", "warns"), [("keep", 2, True), ("keep", 1, False), ("reset", 2, False)])
+def test_a_validation_step_that_reads_one_clients_state_gets_a_warning(state, clients, warns, recwarn):
+    data = ClientLoaders([torch.utils.data.DataLoader(torch.ones(3))] * clients)
+    silent_trainer(FedAvgStrategy(optimizer_state=state)).fit(ReadsFlag(None), data, [torch.ones(1)])
+    assert any("validation step reads the optimizer's state" in str(each.message) for each in recwarn) == warns
+
+
 @pytest.mark.parametrize(
     ("make", "use", "text"),
     [

@@ -13,6 +13,14 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import wrap_hooks
 from lightning_fed.module_state.checksums import fingerprint
 from lightning_fed.module_state.snapshot import is_writable
+from lightning_fed.module_state.watched_attributes import watch_attribute
+
+
+def warn_of_optimizer_state(*_: Any) -> None:
+    rank_zero_warn(
+        "A validation step reads the optimizer's state, which is one client's. If it loads weights from there, it "
+        "does not measure the global model. For an average of the weights, use EMAWeightAveraging."
+    )
 
 
 def watch_hook_copies(federation: Federation, module: LightningModule, patches: Patches) -> None:
@@ -54,7 +62,14 @@ def watch_hook_copies(federation: Federation, module: LightningModule, patches: 
             )
         return result
 
+    def evaluation_step(step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with Patches() as of_step:
+            for kind in {type(each) for each in bank.training.optimizers if each.state and bank.bound is None}:
+                watch_attribute(kind, "state", warn_of_optimizer_state, of_step)
+            return step(*args, **kwargs)
+
     if shapes and not all(each.requires_grad for each in module.parameters()):
         wrap_hooks(module, ("on_train_epoch_start", "on_train_epoch_end"), around_epoch, patches)
     if bank.parameters and is_writable(bank.parameters[-1]) and not bank.one_model:
         wrap_hooks(module, ("on_validation_start", "on_validation_epoch_start"), before_validation, patches)
+        patches.wrap(module.trainer.fit_loop.epoch_loop.val_loop, "_evaluation_step", evaluation_step)
