@@ -101,6 +101,26 @@ def test_a_hook_that_logs_a_value_of_its_rank_gets_a_warning():
     assert "logs 'mean', which differs between ranks" in heard and "'same'" not in heard
 
 
+class ReducesBuffer(Net):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("total", torch.zeros(1))
+
+    def on_train_epoch_end(self):
+        dist.all_reduce(self.total)
+
+
+class ReducesOwnTensor(ReducesBuffer):
+    def on_train_epoch_end(self):
+        dist.all_reduce(torch.ones(1))
+
+
+@pytest.mark.parametrize("kind", [ReducesBuffer, ReducesOwnTensor])
+def test_a_hook_that_sums_an_averaged_buffer_over_ranks_gets_a_warning(kind):
+    (_, heard, _), _ = run_ranks(2, fit, kind, {})
+    assert ("reduces the buffer 'total' over the ranks" in heard) == (kind is ReducesBuffer)
+
+
 class LogsAfterValidation(Net):
     def __init__(self):
         super().__init__()

@@ -1,19 +1,36 @@
-"""Notices collective calls in a client's turn, which pair it with the clients that other ranks are training."""
+"""Notices collective calls that mean something else than under DDP, as in a client's turn, where they mix clients."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partialmethod
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.saved_metrics import named_metrics
 from lightning_fed.federation.exchange.unpaired_collectives import has_unequal_clients, intercept_collectives
+
+
+def watch_reduced_buffers(bank: Any, patches: Patches) -> None:
+    """Warn if a hook reduces a buffer of the consensus model over the ranks, as if each had its own sum."""
+
+    def all_reduce(group: Any, reduce: Callable[..., Any], /, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        for layer, buffer in zip(bank.buffer_layers, bank.buffers.tensors) if bank.bound is None else ():
+            if isinstance(tensors, list) and tensors[0] is buffer:
+                rank_zero_warn(
+                    f"A hook reduces the buffer {layer.name!r} over the ranks, but it already holds the mean of all "
+                    "clients, so a sum depends on the number of ranks. For a total, use a torchmetrics object."
+                )
+        return reduce(group, tensors, *args, **kwargs)
+
+    patches.set(dist.ProcessGroup, "allreduce", partialmethod(all_reduce, dist.ProcessGroup.allreduce))
 
 
 def watch_collectives(hooks: Any, patches: Patches) -> None:
@@ -73,6 +90,8 @@ def watch_collectives(hooks: Any, patches: Patches) -> None:
                 metric._computed = None
 
     intercept_collectives(is_alone, patches)
+    if local.federation.policy.float_buffers == "mix":
+        watch_reduced_buffers(local.bank, patches)
     patches.hide_from_copies(hooks)
     patches.wrap(hooks, "end_step", end_step)
     patches.hide_from_copies(strategy := local.module.trainer.strategy)
