@@ -113,6 +113,58 @@ def test_a_shared_number_that_times_logs_gets_a_warning(counter, warns, recwarn)
     assert sum(str(each.message).startswith(text) for each in recwarn) == warns
 
 
+class AddsNoise(Callback):
+    def __init__(self):
+        self.source = torch.Generator().manual_seed(0)
+
+    def on_after_backward(self, trainer, module):
+        module.net.bias.grad += torch.randn(1, generator=self.source)
+
+
+class FollowsIterator(Callback):
+    def __init__(self):
+        self.source = iter(range(1, 100))
+
+    def on_after_backward(self, trainer, module):
+        module.net.bias.grad /= next(self.source)
+
+
+class Counts(Callback):
+    calls = 0
+
+    def on_after_backward(self, trainer, module):
+        self.calls += 1
+
+
+class Stops(Callback):
+    left = 20
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        self.left -= 1
+        trainer.should_stop |= not self.left
+
+
+class Anneals(Counts):
+    def on_train_epoch_end(self, trainer, module):
+        module.beta = 1 / self.calls
+
+
+@pytest.mark.parametrize(
+    ("callback", "text"),
+    [
+        (AddsNoise, "changes gradients and updates AddsNoise.source"),
+        (FollowsIterator, "changes gradients and updates FollowsIterator.source"),
+        (Stops, "stops the fit and updates Stops.left"),
+        (Anneals, "changes a setting between epochs and updates Anneals.calls"),
+        (Counts, None),
+    ],
+)
+def test_other_shared_state_that_steers_training_gets_a_warning(callback, text, recwarn):
+    fit(callback, 3)
+    found = [str(each.message).partition(",")[0] for each in recwarn if str(each.message).startswith("A callback")]
+    assert found == ([f"A callback {text}"] if text else [])
+
+
 EFFECTS = {
     "buffers": lambda module, batch, value: module.center.fill_(value),
     "buffers, by assignment": lambda module, batch, value: setattr(module, "center", module.center * 0 + value),

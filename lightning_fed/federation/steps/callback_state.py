@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,8 @@ from lightning_fed.federation.clients.callback_numbers import PREFIX, is_small, 
 from lightning_fed.federation.clients.values import copied, equal
 from lightning_fed.module_state.checksums import fingerprint, mark
 from lightning_fed.module_state.frozen_parameters import copied_frozen
+from lightning_fed.module_state.generators import is_generator
+from lightning_fed.module_state.shared_values import checksum_of
 from lightning_fed.module_state.snapshot import is_writable
 from lightning_fed.module_state.tensor_subclasses import local_part
 
@@ -38,6 +40,7 @@ class CallbackState:
         self._name, self._callback, self._local, self._is_handled = name, callback, local, is_handled
         self._changes, self._calls = Counter[str](), 0
         self._state = self._effect = ""
+        self._is_count = False  # the state is an integer, or the length of a list
         self._step: tuple[int, int] | None = None
         self._logged: dict[str, Counter[int]] = {}  # by hook, the number of values logged for each client of that step
 
@@ -47,7 +50,7 @@ class CallbackState:
         if self._effect or local.part is None:
             return hook(*args, **kwargs)
         if self._state and not self._is_handled():
-            hook = partial(self._counting_logs, name, hook)
+            hook = partial(self._watch_logs_and_stop, name, hook)
         if not (local.bank.own.compares_all and local.federation.position.previous_step):
             return hook(*args, **kwargs)
         read = self._effects_reader(name) if self._state else self._read_state
@@ -59,18 +62,33 @@ class CallbackState:
                     self._warn(f"changes {key}", "the change depends on that, as in adaptive clipping")
                     break
                 if type(now) is not bool or self._changes[key] > 2:  # not a flag that is set once
-                    self._state = key
+                    self._state, self._is_count = key, type(now) is int
                     break
         return result
 
-    def _counting_logs(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """A shared counter that decides when to log is due for only some clients of a step."""
+    def run_for_epoch(self, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call an epoch hook, which may set a schedule's value from a count of the clients' steps."""
+        if self._effect or not self._is_count or self._is_handled():
+            return hook(*args, **kwargs)
+        bank = self._local.bank
+        stores = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
+        stores += [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
+        before, result = numbers_of(stores), hook(*args, **kwargs)
+        if not equal(numbers_of(stores), before):
+            self._warn("changes a setting between epochs", "the change depends on that")
+        return result
+
+    def _watch_logs_and_stop(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """A shared counter may decide when to log or to stop. These checks are cheap, and so run in every step."""
         logs, joint = self._local.logs, self._local.federation.position.joint_batch
         if self._step != (joint.round, joint.index):
             if any(len({*counts.values()}) > 1 for counts in self._logged.values()):
                 self._warn("logs for only some clients of a step", "that decides when it logs")
             self._step, self._logged = (joint.round, joint.index), {}
-        before, result = logs.num_values, hook(*args, **kwargs)
+        trainer = self._local.module.trainer
+        before, was_stopping, result = logs.num_values, trainer.should_stop, hook(*args, **kwargs)
+        if trainer.should_stop and not was_stopping:
+            self._warn("stops the fit", "that decides when it stops")
         self._logged.setdefault(name, Counter())[self._local.part.client] += logs.num_values - before
         return result
 
@@ -121,6 +139,8 @@ def teacher_weights(bank: Any) -> list[torch.Tensor]:
 def summary_of(value: Any) -> Any:
     if isinstance(value, list | deque):
         return len(value)
+    if is_generator(value) or isinstance(value, Iterator):
+        return checksum_of(value)
     return copied(value) if is_small(value) else mark(value) if type(value) is torch.Tensor else None
 
 

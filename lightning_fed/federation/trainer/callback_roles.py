@@ -230,6 +230,8 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
             state = CallbackState(name, callback, fit.joint_step.local, watched.is_handled)
             for hook in {*used}.intersection(IN_A_STEP):
                 fit.patches.wrap(callback, hook, partial(state.run, hook))
+            for hook in {*used}.difference(IN_A_STEP, (START, END)):
+                fit.patches.wrap(callback, hook, state.run_for_epoch)
             for hook, calls in hooks.per_client.items():
                 calls[:] = [
                     (each, partial(state.run, hook, call) if each is callback else call) for each, call in calls
