@@ -257,7 +257,7 @@ PRIVATE_ATTRIBUTES = {
     ),
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"
-        " _should_accumulate _accumulated_batches_reached"
+        " _should_accumulate _accumulated_batches_reached _update_learning_rates"
     ),
     "loops.optimization.automatic.Closure": "_result",
     "loops.optimization.automatic._AutomaticOptimization": "_training_step",

@@ -522,3 +522,46 @@ def test_a_scheduler_outside_the_module_that_each_client_steps_gets_a_warning(ho
     with pytest.warns(UserWarning, match="Each client advances the same LambdaLR"):
         fit(fed.FedAvgStrategy(), Hides(None))
     assert lr_scheduler.LRScheduler.step is step
+
+
+def counting_closure():
+    calls = 0
+
+    def factor(_):
+        nonlocal calls
+        return 1 / (calls := calls + 1)
+
+    return factor
+
+
+class CountingObject:
+    calls = 0
+
+    def __call__(self, _):
+        self.calls += 1
+        return 1 / self.calls
+
+
+def following_iterator():
+    return lambda _, calls=iter(range(1, 100)): 1 / next(calls)  # noqa: B008
+
+
+@pytest.mark.parametrize("make", [counting_closure, CountingObject, following_iterator])
+def test_the_check_of_its_length_does_not_advance_a_function_with_state(make):
+    def trained(factor):
+        module = Slope(lambda optimizer: lr_scheduler.LambdaLR(optimizer, factor))
+        silent_trainer(fed.FedAvgStrategy(), max_epochs=2).fit(module, loader())
+        return module.w.item()
+
+    assert trained(make()) == trained(lambda step: 1 / (step + 1))
+
+
+@pytest.mark.parametrize("factor", [0.9, 1.0])
+def test_a_scheduler_that_changes_weights_gets_a_warning(factor, recwarn):
+    class Decays(Slope):
+        def lr_scheduler_step(self, scheduler, metric):
+            scheduler.step()
+            self.w.data *= factor
+
+    silent_trainer(fed.FedAvgStrategy(), max_epochs=2).fit(Decays(), loader())
+    assert any("lr_scheduler_step changes weights" in str(each.message) for each in recwarn) == (factor != 1)

@@ -121,6 +121,12 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
                 from lightning_fed.step_watchers.running_extrema import watch_running_extrema
 
                 watch_running_extrema(hooks.local, patches)
+        has_own_schedule = any(is_users(type(each.scheduler).__module__) for each in trainer.lr_scheduler_configs)
+        has_own_schedule |= is_in_use("lr_scheduler_step", module)
+        if has_own_schedule and len(federation.exchange.clients) > 1 and not federation.bank.one_model:
+            from lightning_fed.federation.checks.scheduler_writes import watch_scheduler_writes
+
+            watch_scheduler_writes(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
             watch_lengths(trainer, partial(training_sets, trainer), patches)
