@@ -98,7 +98,7 @@ class Snapshot:
         if type(value) in IMMUTABLE or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
-        if isinstance(value, (dict, list, deque, set)) and has_own_attributes(value) and vars(value):
+        if isinstance(value, (dict, list, deque, set)) and has_own_attributes(value):
             self.add_attributes(value, depth)
         if type(value) is Tensor:
             self._add_leaf(value, name)

@@ -41,10 +41,14 @@ class Helper(Callback):
     n = 0
 
 
-class Ring(list):
+class Tally(list):
+    n = 0
+
+
+class Ring(Tally):
     def __init__(self):
         super().__init__([0, 0])
-        self.n, self.sums = 0, np.zeros(2)
+        self.sums = np.zeros(2)
 
 
 class Slotted:
@@ -139,7 +143,7 @@ KINDS = {
     "empty dictionary": (lambda m: {}, lambda m, loss: lazy_average(m.kept, loss)),
     "counter": (lambda m: Counter(), lambda m, loss: count_at(m.kept, (np.int64(1), "a"))),
     "list": (lambda m: [0, 0], lambda m, loss: count_at(m.kept, 1)),
-    "list with a number": (lambda m: Ring(), lambda m, loss: count(m.kept) + count_at(m.kept, 1)),
+    "list with a number": (lambda m: Tally([0, 0]), lambda m, loss: count(m.kept) + count_at(m.kept, 1)),
     "list with an array": (lambda m: Ring(), lambda m, loss: count_at(m.kept.sums, 1)),
     "window": (lambda m: [], lambda m, loss: window(m.kept, loss)),
     "windows": (lambda m: defaultdict(list), lambda m, loss: window(m.kept["loss"], loss)),
