@@ -1,5 +1,7 @@
 """A schedule in an attribute warns when it falls behind, and only then."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from federations import silent_trainer
@@ -26,6 +28,18 @@ def test_an_idle_client_misses_an_end_hooks_schedule(sizes, uses_loss, warns, re
 
     fit(Anneals(), sizes)
     assert any("sets 'factor', but an idle client" in str(each.message) for each in recwarn) == warns
+
+
+@pytest.mark.parametrize(("sizes", "warns"), [((1, 3), True), ((3, 3), False)])
+def test_so_does_one_in_a_helper(sizes, warns, recwarn):
+    class Anneals(BoringModel):
+        def on_train_batch_end(self, *_):
+            self.update.tau = 0.9**self.global_step
+
+    module = Anneals()
+    module.update = SimpleNamespace(tau=1.0)
+    fit(module, sizes)
+    assert any("sets 'update.tau', but an idle client" in str(each.message) for each in recwarn) == warns
 
 
 @pytest.mark.parametrize("is_returned", [False, True])

@@ -42,7 +42,8 @@ class EndHookSchedules:
             self._last_reads[part.client] = step
 
     def _floats(self) -> dict[str, float]:
-        return {name: value for name, value in vars(self._module).items() if isinstance(value, float)}
+        values = vars(self._module) | {name: place.stored for name, place in self._local.bank.own.places.items()}
+        return {name: value for name, value in values.items() if isinstance(value, float)}
 
     def _call_end(self, call: Callable[..., None], outputs: Any, part: ClientBatch) -> None:
         now, before = self._module.trainer.fit_loop.total_batch_idx, self._floats()
