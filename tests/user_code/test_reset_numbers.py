@@ -173,3 +173,22 @@ def test_a_hook_that_computes_with_one_clients_tensor_is_told_once(hook, warns, 
     monkeypatch.chdir(tmp_path)
     heard = warnings_of(lambda: {"sum": torch.zeros(2)}, add_to_sums, hook, words="on_train_epoch_end reads")
     assert ["counts['sum']" in text for text in heard] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("reset", "num_clients", "warns"), [(torch.Tensor.zero_, 3, True), (torch.Tensor.zero_, 1, False), (len, 3, False)]
+)
+def test_so_is_one_that_zeroes_an_averaged_buffer(reset, num_clients, warns):
+    class Statistics(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("total", torch.zeros(1))
+
+    found = warnings_of(
+        Statistics,
+        lambda module, size: module.counts.total.add_(size),
+        lambda module: reset(module.counts.total),
+        num_clients,
+        words="resets the buffer 'counts.total'",
+    )
+    assert bool(found) == warns

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patches, is_patched
 from lightning_fed.federation.checks.client_tensors import COMPARED, of_one_client, watching_tensors
+from lightning_fed.federation.checks.reset_buffers import watching_resets
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.places import is_derived_weight
 from lightning_fed.federation.clients.values import atoms_of, copied, equal
@@ -30,14 +31,15 @@ from lightning_fed.module_state.watched_attributes import watch_attribute
 
 HOOKS = "on_train_epoch_end", "on_validation_epoch_end"
 FINAL_HOOKS = "on_train_end", "on_fit_end"  # only for tensors, since integers become totals between them
+CHECKED_EPOCHS = 3  # for resets of buffers, which make the host wait for the device
 MEAN, FIRST = "their mean", "only one client's"
 
 
 class ClientAttributes:
     """Warns once for each attribute of the module and of the user's own layers."""
 
-    def __init__(self, bank: ClientBank, module: LightningModule) -> None:
-        self._bank, self._module = bank, module
+    def __init__(self, bank: ClientBank, module: LightningModule, averages_buffers: bool) -> None:
+        self._bank, self._module, self._averages_buffers = bank, module, averages_buffers and bank.buffers.width > 0
         self._known, self._known_tensors = set[str](), set[str]()
 
     def install(self, patches: Patches) -> None:
@@ -75,6 +77,8 @@ class ClientAttributes:
         run: Callable[[], Any] = partial(hook, *args, **kwargs)
         if self._module._current_fx_name != name or self._module.trainer.sanity_checking:
             return run()
+        if name == "on_train_epoch_end" and self._averages_buffers and self._module.current_epoch < CHECKED_EPOCHS:
+            run = partial(watching_resets, self._bank, run)
         if name != "on_validation_epoch_end":
             run = partial(watching_tensors, self._bank.own, self._known_tensors, name, run)
         return run() if name in FINAL_HOOKS else self._watch(run)

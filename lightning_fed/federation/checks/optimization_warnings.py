@@ -88,7 +88,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         if has_hooks and not (module._compiler_ctx or federation.algorithm.hides_clients):
             from lightning_fed.federation.checks.client_attributes import ClientAttributes
 
-            ClientAttributes(federation.bank, module).install(patches)
+            ClientAttributes(federation.bank, module, federation.policy.float_buffers == "mix").install(patches)
         if federation.policy.evaluate == "consensus" and not (is_compiled or federation.algorithm.hides_clients):
             watch_first_validation(federation, trainer, patches.enter_context(Patches()))
         if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
