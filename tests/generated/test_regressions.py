@@ -1270,6 +1270,12 @@ def test_a_save_in_an_unfinished_round_does_not_hide_the_final_writes(writer, in
 
 
 @pytest.mark.integration
+def test_a_sharded_recurrent_layer_does_not_hide_the_error_of_a_step(worker):
+    verdict = worker.check({"strategy": "fedavg", "layer": "recurrent", "averages_early": True}, ["sharded"])["sharded"]
+    assert verdict.outcome == "skipped" and "explains a limit of sharding" in verdict.kind, verdict
+
+
+@pytest.mark.integration
 def test_a_sharded_step_that_reads_the_optimizers_state_gets_a_warning(worker):
     verdict = worker.check({"strategy": "fedavg", "optimizer": "adamw", "reads_moments": True}, ["sharded"])["sharded"]
     assert verdict.outcome == "skipped" and "warned" in verdict.kind, verdict

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from datetime import timedelta
+from functools import partial
 from typing import cast
 
 from lightning_fed._lightning import LightningModule, _augment_message
@@ -26,6 +28,7 @@ class ShardedClients(Extension):
     """Shards each client over its ranks with FSDP2."""
 
     fixes_rows = "shard_client"
+    _before_failed_teardown: Callable[[], object] = int  # does nothing while the module is not sharded
 
     def __init__(self, federation: Federation, timeout: timedelta | None) -> None:
         self.federation, self._timeout = federation, timeout
@@ -41,7 +44,9 @@ class ShardedClients(Extension):
 
     def wrap_module(self, module: LightningModule, stack: ExitStack) -> None:
         stack.enter_context(sharded(module, self.federation))
-        watch_partial_values(stack.enter_context(Patches()))
+        watch_partial_values(patches := stack.enter_context(Patches()))
+        self._before_failed_teardown = partial(patches.wrap, module, "cpu", unless_it_fails)
+        stack.callback(delattr, self, "_before_failed_teardown")
 
     def reset(self, module: LightningModule) -> None:
         bank = self.federation.bank
@@ -62,12 +67,19 @@ class ShardedClients(Extension):
             parameter.grad = None
 
     def on_exception(self, exception: BaseException) -> None:
+        self._before_failed_teardown()
         _augment_message(
             exception,
             pattern=".*mixed torch.Tensor and DTensor",
             new_message="A sharded parameter was used without calling its block, and met an ordinary tensor. Use its "
             "`.full_tensor()`, or choose the blocks in configure_model (docs/guides/sharded-clients.md).",
         )
+
+
+def unless_it_fails(move: Callable[[], object]) -> None:
+    """A sharded recurrent layer cannot be moved after a failed step, and that error would hide the step's."""
+    with suppress(RuntimeError):
+        move()
 
 
 class ShardedSetup(ClientSetup):
