@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
-from functools import lru_cache, partial
-from types import FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
+from functools import lru_cache
+from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -159,14 +159,6 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
         with suppress(ValueError):  # not assigned yet
             yield name, cell.cell_contents
-
-
-def bound_to(function: Any) -> dict[str, Any]:
-    """What a bound method or a partial holds, by attribute; nothing of this package's, or of any other value."""
-    if isinstance(function, MethodType):
-        return {} if is_ours(type(function.__self__)) else {"__self__": function.__self__}
-    is_users = isinstance(function, partial) and not is_ours(function.func)
-    return {key: getattr(function, key) for key in ("func", "args", "keywords")} if is_users else {}
 
 
 def is_ours(kind: Callable[..., Any]) -> bool:

@@ -55,6 +55,7 @@ OTHER_HOOKS = (
 OPAQUE = (Distribution, Transform, Queue, LRScheduler)  # clients share these, although the module holds them
 PRINTED = ("omegaconf", "pandas", "array", "fractions", "decimal")  # likewise; they are compared as text
 IMMUTABLE = (frozenset, range, slice)  # likewise
+WITH_SHARED_ATTRIBUTES = (list, deque, set)  # of a subclass, clients own only the entries
 WITH_OWN_RULES = (type, nn.Module, Optimizer, LRScheduler)
 # Instances of their classes report, or are parts of the Trainer.
 REPORTING = {*(INFRASTRUCTURE - LIBRARIES), "lightning", "pytorch_lightning", "logging", "tqdm", "wandb"}
@@ -81,7 +82,8 @@ def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
         is_held = name[1].startswith(in_callbacks)
         return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
-    held = [(path, value) for (kind, path), value in found if kind == MODULE_ATTRIBUTE and id(value) not in own]
+    held = [(path, value) for (kind, path), value in found if kind == MODULE_ATTRIBUTE]
+    held = [(path, value) for path, value in held if id(value) not in own or isinstance(value, WITH_SHARED_ATTRIBUTES)]
     return checksums_of(each for each in (*found, *attached_values(module, trainer, held, own)) if is_outside(*each))
 
 
@@ -126,15 +128,15 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():
-            is_activation = id(owner) in of_hooks and isinstance(value, Tensor) and value.grad_fn is not None
-            if not (key.startswith("_") or key in settings or is_activation):
+            if not (key.startswith("_") or key in settings or (id(owner) in of_hooks and is_activation(value))):
                 yield (ATTACHED, f"{path}.{key}"), value
 
 
 def is_unsearched(value: Any) -> bool:
     """Whether it has a lock or a library's base class, as a sampler does. What owns a file or a thread only reports."""
     kinds = type(value).__mro__
-    if not has_dict(value) or is_plain_object(value) or isinstance(value, WITH_OWN_RULES) or is_ours(kinds[0]):
+    is_searched = is_plain_object(value) and not isinstance(value, WITH_SHARED_ATTRIBUTES)
+    if is_searched or not has_dict(value) or isinstance(value, WITH_OWN_RULES) or is_ours(kinds[0]):
         return False
     is_program = is_users(kinds[0].__module__) and {*map(package_of, kinds)}.isdisjoint(REPORTING)
     reports = any(isinstance(each, (IOBase, Thread)) for each in vars(value).values())
@@ -159,7 +161,7 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def hidden_in(path: str, value: Any) -> Found:
     """The contents of a container that the search for per-client state does not enter."""
     if isinstance(value, partial) and not is_ours(value.func):
-        yield (ATTACHED, f"{path}.args"), value.args
+        yield from (((ATTACHED, f"{path}.{key}"), getattr(value, key)) for key in ("func", "args", "keywords"))
     elif isinstance(value, (MethodType, BuiltinMethodType, MethodWrapperType)):
         if not isinstance(value.__self__, (dict, list, deque)):  # such as `history.append`
             yield (ATTACHED, f"{path}.__self__"), value.__self__
@@ -172,8 +174,17 @@ def hidden_in(path: str, value: Any) -> Found:
 
 
 def entries_outside(own: Container[int], name: Name, value: Any) -> Found:
-    if isinstance(value, (dict, list, tuple, deque)) and id(value) not in own:
+    if id(value) in own:
+        return
+    if isinstance(value, (dict, list, tuple, deque)):
         yield from references(name, value)
+    elif has_dict(value) and is_plain_object(value) and not is_ours(type(value)):
+        yield from (each for each in attributes(name, value) if not is_activation(each[1]))
+
+
+def is_activation(value: Any) -> bool:
+    """Such a tensor is stored for the rest of its step."""
+    return isinstance(value, Tensor) and value.grad_fn is not None
 
 
 def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:

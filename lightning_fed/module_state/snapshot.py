@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, MutableMapping
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain, islice, repeat
 from types import MethodType
 from typing import Any
@@ -17,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from lightning_fed.module_state.generators import is_generator, position_of, set_position
-from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, bound_to, has_own_attributes, is_plain_object
+from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, has_own_attributes, is_ours, is_plain_object
 from lightning_fed.module_state.references import References, is_unchanged
 from lightning_fed.module_state.script_modules import stores_of
 from lightning_fed.module_state.tensor_subclasses import is_variable
@@ -119,8 +118,8 @@ class Snapshot:
             self.parameters.append(value)
         elif isinstance(value, (Tensor, np.ndarray)) or is_generator(value):
             self._add_leaf(value, name)
-        elif isinstance(value, partial) or (isinstance(value, MethodType) and is_plain_object(value.__self__)):
-            self._add_entries((held := bound_to(value)).values(), name, depth - 1, held)
+        elif isinstance(value, MethodType) and is_plain_object(value.__self__) and not is_ours(type(value.__self__)):
+            self.add(value.__self__, name, depth)
         elif is_plain_object(value):
             self.add_attributes(value, depth)
 

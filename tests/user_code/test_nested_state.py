@@ -6,7 +6,6 @@ import random
 from argparse import Namespace
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
-from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -41,13 +40,13 @@ class Helper(Callback):
     n = 0
 
 
-class Tally(list):
+class Tally(dict):
     n = 0
 
 
-class Ring(Tally):
+class Sums(Tally):
     def __init__(self):
-        super().__init__([0, 0])
+        super().__init__()
         self.sums = np.zeros(2)
 
 
@@ -135,16 +134,12 @@ KINDS = {
     "namespace": (lambda m: Namespace(inner=SimpleNamespace(n=0)), lambda m, loss: count(m.kept.inner)),
     "hparams": (lambda m: m.hparams.update(n=0), lambda m, loss: count(m.hparams)),
     "bound method": (lambda m: Plain(n=0).count, lambda m, loss: m.kept()),
-    "partial's method": (lambda m: partial(Plain(n=0).count), lambda m, loss: m.kept()),
-    "partial's argument": (lambda m: partial(count_at, [0], 0), lambda m, loss: m.kept()),
-    "partial's keyword": (lambda m: [partial(count, owner=Plain(n=0))], lambda m, loss: m.kept[0]()),
-    "partial's keywords": (lambda m: partial(max, default=0), lambda m, loss: count_at(m.kept.keywords, "default")),
     "dictionary": (lambda m: {"n": 0, "function": len}, lambda m, loss: count_at(m.kept, "n")),
     "empty dictionary": (lambda m: {}, lambda m, loss: lazy_average(m.kept, loss)),
     "counter": (lambda m: Counter(), lambda m, loss: count_at(m.kept, (np.int64(1), "a"))),
     "list": (lambda m: [0, 0], lambda m, loss: count_at(m.kept, 1)),
-    "list with a number": (lambda m: Tally([0, 0]), lambda m, loss: count(m.kept) + count_at(m.kept, 1)),
-    "list with an array": (lambda m: Ring(), lambda m, loss: count_at(m.kept.sums, 1)),
+    "dictionary with a number": (lambda m: Tally(a=0), lambda m, loss: count(m.kept) + count_at(m.kept, "a")),
+    "dictionary with an array": (lambda m: Sums(), lambda m, loss: count_at(m.kept.sums, 1)),
     "window": (lambda m: [], lambda m, loss: window(m.kept, loss)),
     "windows": (lambda m: defaultdict(list), lambda m, loss: window(m.kept["loss"], loss)),
     "set": (lambda m: {1, 2, 3, 4, 5, 6, 7}, lambda m, loss: m.kept.remove(n := min(m.kept)) or n),
@@ -217,7 +212,7 @@ def test_a_first_change_in_the_middle_of_a_late_round_is_detected(kind):
     assert numbers[::2] == numbers[1::2] == pytest.approx(numbers_of(kind, "auto", **settings)[0], rel=1e-5)
 
 
-@pytest.mark.parametrize("kind", ["slots", "namespace", "bound method", "partial's method", "list with a number"])
+@pytest.mark.parametrize("kind", ["slots", "namespace", "bound method", "dictionary with a number"])
 def test_the_second_pass_of_sam_sees_the_same_numbers(kind):
     numbers, _ = numbers_of(kind, DFedSAMStrategy(num_clients=2))
     assert numbers == [number for number in numbers_of(kind, "auto")[0] for _ in range(4)]

@@ -126,6 +126,18 @@ class Replay(Dataset):
     position = 0
 
 
+class Total:
+    def __init__(self):
+        self.total = 0.0
+
+    def __call__(self, x):
+        self.total += x
+
+
+class Ring(list):
+    position = 0
+
+
 class Curriculum(Sampler):
     position = 0
 
@@ -156,6 +168,12 @@ def step_optimizer(net, x):
         (lambda: random.Random(0).random, lambda net, x: net.value(), "value.__self__"),
         (lambda: np.random.default_rng(0).normal, lambda net, x: net.value(), "value.__self__"),
         (lambda: itertools.count().__next__, lambda net, x: net.value(), "value.__self__"),
+        (lambda: partial(add_mean, [0.0]), lambda net, x: net.value(x), "value.args[0][0]"),
+        (lambda: partial(max, default=0), lambda net, x: net.value.keywords.update(default=x), "keywords['default']"),
+        (lambda: partial(Total()), lambda net, x: net.value(1.0), "value.func.total"),
+        (lambda: partial(Total.__call__, Total()), lambda net, x: net.value(1.0), "value.args[0].total"),
+        (lambda: partial(Total().__call__), lambda net, x: net.value(1.0), "value.__self__.total"),
+        (Ring, count, "value.position"),
         (Curriculum, count, "value.position"),
         (Scope, count, "value.position"),
         (array_of_lists, lambda net, x: add_mean(net.value[0], x), "value[0][0]"),
@@ -179,6 +197,23 @@ def test_the_object_of_a_library_is_shared(make, change, name):
     (message,) = warnings_of(Holds(make(), change))
     assert "the attribute Holds.net." in message and f"{name}, " in message
     assert not warnings_of(Holds(make(), lambda net, x: None))
+
+
+@pytest.mark.parametrize("bind", [partial, lambda total: partial(Total.__call__, total)], ids=["function", "argument"])
+def test_a_recorder_in_a_partial_keeps_its_total_over_all_clients(bind):
+    calls = []
+    warnings_of(Holds(bind(recorder := Total()), lambda net, x: (net.value(1.0), calls.append(1))))
+    assert recorder.total == len(calls) > CLIENTS
+
+
+def test_a_hook_that_is_bound_to_an_object_may_store_an_activation_there():
+    class Features:
+        def store(self, name, layer, inputs, output):
+            self.output = output
+
+    module = Holds(None, lambda net, x: None)
+    module.net[0].register_forward_hook(partial(Features().store, "first"))
+    assert not warnings_of(module)
 
 
 @pytest.mark.parametrize("function", [random.random, np.random.rand, partial(HISTORY.append, 0.0)])

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from itertools import chain
+from types import MethodType
 from typing import Any
 
 from torch import Tensor, nn
@@ -15,14 +16,7 @@ from torchmetrics import Metric, MetricCollection
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS, Link, Place
 from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, is_constant, is_leaf, is_stable_key
-from lightning_fed.module_state.objects import (
-    MAX_DEPTH,
-    attributes_of,
-    bound_to,
-    has_own_attributes,
-    is_ours,
-    is_plain_object,
-)
+from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, has_own_attributes, is_ours, is_plain_object
 from lightning_fed.module_state.references import References, contents_of
 from lightning_fed.module_state.script_modules import stores_of
 from lightning_fed.module_state.tensor_subclasses import is_sharded
@@ -157,7 +151,7 @@ class ObjectGraph:
             self._queue += [(place, path, child, depth + 1) for path, child in place.children(collection)]
         if place.id not in self._known:
             self.stores.append(place)
-        if has_own_attributes(collection):
+        if isinstance(collection, dict) and has_own_attributes(collection):
             self._add_store(Place(self.paths[id(collection)], vars(collection), "", collection, place.link), depth)
 
     def has_room_for_tensors(self) -> bool:
@@ -226,7 +220,7 @@ class ObjectGraph:
 
 def is_searched(value: Any) -> bool:
     """Whether a value may add something to the graph."""
-    is_mutable = isinstance(value, (*COLLECTIONS, tuple, nn.Module, Tensor)) or is_leaf(value) or bool(bound_to(value))
+    is_mutable = isinstance(value, (*COLLECTIONS, tuple, MethodType, nn.Module, Tensor)) or is_leaf(value)
     return (is_mutable or is_plain_object(value)) and not is_ours(type(value))
 
 

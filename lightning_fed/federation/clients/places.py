@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from types import MethodType
 from typing import Any, NamedTuple
 
 from torch import nn
 
-from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, is_leaf, paths_in, refill
-from lightning_fed.module_state.objects import Slots, bound_to
+from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, paths_in, refill
+from lightning_fed.module_state.objects import Slots
 from lightning_fed.module_state.references import contents_of
 
 COLLECTIONS = (dict, list, deque, set)
@@ -115,13 +116,14 @@ def detached_places(places: Iterable[Place], hidden: Mapping[Any, Any]) -> list[
 
 
 def unwrapped(path: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """The value itself, or the entries of a tuple; of a bound method or a partial also the objects it holds."""
+    """The value itself, or the entries of a tuple; of a bound method also its object."""
     if isinstance(value, tuple):
         yield from mutable_entries(path, value)
+    elif isinstance(value, MethodType):
+        yield path, value
+        yield f"{path}.__self__", value.__self__
     elif type(value) not in CONSTANTS:
         yield path, value
-        for key, inner in bound_to(value).items():  # no copy can take the place of a tensor or generator there
-            yield from (each for each in unwrapped(f"{path}.{key}", inner) if not is_leaf(each[1]))
 
 
 def mutable_entries(path: str, container: Any) -> Iterator[tuple[str, Any]]:
