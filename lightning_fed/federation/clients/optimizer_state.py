@@ -182,7 +182,7 @@ class GroupEntries:
         are_reset: each round starts with new states.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool, are_reset: bool) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool, *, are_reset: bool = False) -> None:
         self.optimizers, self._are_shared, self._are_reset = optimizers, are_shared, are_reset
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
