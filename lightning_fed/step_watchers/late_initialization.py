@@ -13,9 +13,10 @@ from lightning_fed._lightning.patches import Patches
 OF_TORCH = "running_mean", "running_var", "_u", "_v"  # of batch and spectral normalization
 
 
-def watch_late_initialization(local: Any, patches: Patches) -> None:
-    """Warn if the first such client's first ``training_step`` writes shared tensors and sets a flag of its own."""
-    own, federation, bank = patches.enter_context(Patches()), local.federation, local.bank
+def watch_late_initialization(hooks: Any, patches: Patches) -> None:
+    """Warn if the first such client's first step or its hooks write shared tensors and set a flag of its own."""
+    own, local = patches.enter_context(Patches()), hooks.local
+    federation, bank = local.federation, local.bank
 
     def flags() -> dict[str, object]:
         values = {name: place.stored for name, place in bank.own.places.items() if place.key is not None}
@@ -23,10 +24,28 @@ def watch_late_initialization(local: Any, patches: Patches) -> None:
         return {name: as_flag(value) for name, value in values.items() if "num_batches_tracked" not in name}
 
     def shared() -> list[torch.Tensor]:
-        """Without what every step changes: torch's statistics, and under manual optimization the weights."""
+        """Without torch's statistics, which every step changes."""
         mixed = {*bank.buffers.tensors} if federation.policy.float_buffers == "mix" else ()
         buffers = [each for name, each in bank.module.named_buffers() if each in mixed and not name.endswith(OF_TORCH)]
-        return [*buffers, *(bank.parameters if local.module.automatic_optimization else ())]
+        return [*buffers, *bank.parameters]
+
+    def compare(earlier: dict[str, object], before: dict[torch.Tensor, torch.Tensor], has_stepped: bool) -> bool:
+        """Returns whether it has warned."""
+        groups = (group for optimizer in bank.training.optimizers for group in optimizer.param_groups)
+        stepped = {each for group in groups if has_stepped for each in group["params"]}
+        changed = [name for name, flag in flags().items() if flag not in (None, earlier.get(name))]
+        present = {*shared()}
+        kept = (each in stepped or (each in present and torch.equal(each, old)) for each, old in before.items())
+        if has_restarted := bool(changed) and not all(kept):
+            warnings.warn(
+                "The first step of a client that was not sampled before has set its own "
+                f"{changed[0]!r} and written into the trained weights or an averaged buffer. If a layer initializes "
+                "itself from data or starts a running mean, each new client does so again: run one minibatch before "
+                "the fit, or keep the flag or count in a float buffer. For an average of the weights, use "
+                "EMAWeightAveraging.",
+                stacklevel=1,
+            )
+        return has_restarted
 
     def watched(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         part = local.part
@@ -36,16 +55,15 @@ def watch_late_initialization(local: Any, patches: Patches) -> None:
         earlier = flags()
         before = {each: each.detach().clone() for each in shared() if earlier}
         output = step(*args, **kwargs)
-        changed = [name for name, flag in flags().items() if flag not in (None, earlier.get(name))]
-        present = {*shared()}
-        if changed and not all(each in present and torch.equal(each, old) for each, old in before.items()):
-            warnings.warn(
-                "The first step of a client that was not sampled before has set its own "
-                f"{changed[0]!r} and written into the trained weights or an averaged buffer. If a layer initializes "
-                "itself from data or starts a running mean, each new client does so again: run one minibatch before "
-                "the fit, or keep the flag or count in a float buffer.",
-                stacklevel=1,
-            )
+
+        def end_turn(end: Callable[..., None], *args: Any) -> None:
+            own.close()
+            end(*args)
+            if bank.bound == part.client:
+                compare(earlier, before, has_stepped=True)
+
+        if not compare(earlier, before, has_stepped=not local.module.automatic_optimization):
+            own.wrap(hooks, "end", end_turn)
         return output
 
     own.wrap(local, "_aligned_step", watched)

@@ -619,3 +619,19 @@ def test_a_late_client_that_initializes_trained_weights_warns(flag: str, cohort_
     heard = " ".join(str(each.message) for each in recwarn)
     assert ("has set its own 'is_ready'" in heard) == (cohort_size < N and flag != "float buffer")
     assert "lags behind" not in heard
+
+
+@pytest.mark.parametrize(("cohort_size", "averages"), [(1, True), (N, True), (1, False)])
+def test_so_does_one_whose_hook_restarts_an_average(cohort_size: int, averages: bool, recwarn: Any) -> None:
+    class Averages(Plain):
+        def on_train_batch_end(self, *_: Any) -> None:
+            self.average.update_parameters(self.net) if averages else self.average.n_averaged.add_(1)
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.net.parameters(), 0.1)
+
+    module = seeded(Averages)
+    module.average = torch.optim.swa_utils.AveragedModel(module.net)
+    fit(FedAvgStrategy(num_clients=N, cohort_size=cohort_size, seed=0), module)
+    heard = " ".join(str(each.message) for each in recwarn)
+    assert ("has set its own 'n_averaged'" in heard) == (cohort_size < N and averages)

@@ -109,7 +109,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_first_rank_methods(hooks.local, patches)
             watch_collectives(hooks, patches)
         if federation.sharding.size == 1:
-            watch_late_initialization(hooks.local, patches)
+            watch_late_initialization(hooks, patches)
             has_personal = (
                 federation.bank.num_shared < federation.bank.rows.width or not federation.algorithm.has_consensus
             )
