@@ -12,6 +12,7 @@ import traceback
 import warnings
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Lock
 from unittest import mock
 
 import torch
@@ -26,6 +27,7 @@ from tests.generated.verdicts import Outcome, Verdict
 
 DEADLINE = 180  # seconds for one program
 ON_TWO_RANKS = "ranks", "replicas", "moved", "sharded", "sites", *RESUMED_IN_MODE
+STARTING = Lock()  # filelock refuses a fork while another thread forks
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # checkpoints wait for the disk
 
 
@@ -38,10 +40,11 @@ class Worker:
     def check(self, p, names):
         """The verdicts of the named checks."""
         if self.process is None:
-            self.pipe, theirs = self.context.Pipe()
-            self.process = self.context.Process(target=serve, args=(theirs, self.verbose), daemon=True)
-            self.process.start()
-            theirs.close()
+            with STARTING:
+                self.pipe, theirs = self.context.Pipe()
+                self.process = self.context.Process(target=serve, args=(theirs, self.verbose), daemon=True)
+                self.process.start()
+                theirs.close()
         with tempfile.TemporaryDirectory(dir=IN_MEMORY, ignore_cleanup_errors=True) as folder:
             self.pipe.send((p, names, folder))
             with suppress(EOFError, ConnectionError):
