@@ -11,7 +11,7 @@ from typing import Any, SupportsIndex
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import ConcatDataset
+from torch.utils.data import ConcatDataset, Dataset
 
 VALUES = bool, int, float, str, bytes, type(None), np.number, list, tuple, set, dict, range, Tensor, np.ndarray
 
@@ -59,7 +59,8 @@ def call_each(name: str, methods: Sequence[Any], /, *args: Any, **kwargs: Any) -
     """Differing results are no error, since a hook may call a method only because ``hasattr`` has found it."""
     results = [method(*args, **kwargs) for method in methods]
     with suppress(AttributeError):
-        return common(name, results)
+        if not isinstance(result := common(name, results), EachClient) or isinstance(results[0], Dataset):
+            return result  # any other object is a computed value, for which no stand-in would do
     warnings.warn(
         f"{name}() has a result for each client's data, and the hook gets the first client's. For those of all "
         "clients, call it on your own loaders or datasets.",
