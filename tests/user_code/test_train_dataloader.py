@@ -2,6 +2,7 @@
 
 import pickle
 import warnings
+from collections import UserDict
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +12,7 @@ from data_sources import fit, stream, table, weights
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.utilities import CombinedLoader
 from ranks import run_ranks
 from torch.utils.data import DataLoader, Dataset, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
@@ -242,6 +244,32 @@ def test_a_guarded_method_whose_result_differs_between_clients_gets_a_warning():
 
     with pytest.warns(UserWarning, match=r"class_counts\(\) has a result for each client"):
         seen_after(count, ClientLoaders([DataLoader(Counted(size), 2) for size in (4, 6)]))
+
+
+def test_a_method_returns_its_own_result_and_no_stand_in():
+    class Describes(Scaled):
+        def described(self):
+            return UserDict(size=self.size)
+
+    def read(loader):
+        assert type(result := loader.dataset.described()) is UserDict and result["size"] == 4
+
+    with pytest.warns(UserWarning, match=r"described\(\) has a result for each client"):
+        seen_after(read, ClientLoaders([DataLoader(Describes(size), 2) for size in (4, 6)]))
+
+
+@pytest.mark.parametrize(("sizes", "warns"), [((4, 8), True), ((8, 4), True), ((8, 8), False)])
+def test_a_length_that_the_first_step_stores_gets_a_warning_if_clients_are_unequal(sizes, warns, recwarn):
+    class Stores(BoringModel):
+        length = None
+
+        def training_step(self, batch, batch_idx):
+            self.length = self.length or len(self.trainer.train_dataloader)
+            return super().training_step(batch, batch_idx)
+
+    data = ClientLoaders([DataLoader(torch.ones(size, 32), 2) for size in sizes])
+    silent_trainer(FedAvgStrategy(), limit_val_batches=0).fit(Stores(), data)
+    assert any("that of the largest client" in str(each.message) for each in recwarn) == warns
 
 
 def test_the_clients_streams_are_shown_without_a_length():

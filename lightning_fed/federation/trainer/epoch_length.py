@@ -52,12 +52,13 @@ class EpochLength:
         end(*args)
 
     def shown(self, steps: float) -> float:
-        """What user code gets if Lightning knows of these steps; warns if it asks in a smaller client's last step."""
+        """What user code gets if Lightning knows of these steps; warns if a step asks and clients are unequal."""
         fit = self._trainer.strategy.fit
         is_in_step = not is_compiling() and fit.is_within_joint_step
         if is_in_step and len(self._federation.phases) == 1:
             local = fit.joint_step.local
-            if local.part is not None and local.part.is_last and not local.joint.is_last_of_round:
+            is_early = local.part is not None and local.part.is_last and not local.joint.is_last_of_round
+            if is_early or (local.part is not None and self._may_store(local.joint)):
                 warnings.warn(
                     "A step or its hook reads the number of minibatches in an epoch, which is that of the largest "
                     "client. A smaller client's batch_idx ends earlier, and so does a schedule that divides by that "
@@ -79,6 +80,14 @@ class EpochLength:
                 stacklevel=1,
             )
         return steps
+
+    def _may_store(self, joint: Any) -> bool:
+        """Whether it is the first step, which may keep the length for later ones, of a round with unequal clients."""
+        if joint.round or joint.index:
+            return False
+        sampler = self._federation.sampler
+        work = {each for each in zip(sampler.sizes, sampler.turns_in(0)[0].tolist()) if each[1]}
+        return len({sampler.work.batches_per_phase(*each) for each in work}) > 1
 
     def steps(self) -> float:
         """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""
