@@ -160,6 +160,29 @@ def test_a_flag_is_reset_with_the_state_also_after_resuming(state, weight, seen,
         assert (module.weight.item(), module.seen) == (weight, seen)
 
 
+def test_a_request_that_the_step_clears_is_not_renewed_by_a_reset():
+    class Doubles(torch.optim.SGD):
+        doubles = False
+
+        def step(self, closure):
+            closure()
+            (weight,) = self.param_groups[0]["params"]
+            weight.data -= (1 + self.doubles) * weight.grad
+            self.doubles = False
+
+    class Asks(Module):
+        def on_train_epoch_end(self):
+            if self.current_epoch == 0:
+                self.trainer.optimizers[0].doubles = True
+
+        def configure_optimizers(self):
+            return Doubles(self.parameters())
+
+    data = ClientLoaders([torch.utils.data.DataLoader(torch.ones(3))] * 2)
+    silent_trainer(FedAvgStrategy(), max_epochs=4).fit(module := Asks(None), data)
+    assert module.weight.item() == 4 * 3 + 1
+
+
 @pytest.mark.parametrize(("state", "clients", "warns"), [("keep", 2, True), ("keep", 1, False), ("reset", 2, False)])
 def test_a_validation_step_that_reads_one_clients_state_gets_a_warning(state, clients, warns, recwarn):
     data = ClientLoaders([torch.utils.data.DataLoader(torch.ones(3))] * clients)

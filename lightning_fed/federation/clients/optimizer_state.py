@@ -184,6 +184,7 @@ class GroupEntries:
 
     def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool, *, are_reset: bool = False) -> None:
         self.optimizers, self._are_shared, self._are_reset = optimizers, are_shared, are_reset
+        self._created = {each: added_attributes(each) for each in optimizers}
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
@@ -251,7 +252,7 @@ class GroupEntries:
                 continue
             for key, value in place.items():
                 is_passed_on = owner is not main and key == "lr"  # a wrapper may copy the common rate
-                is_entry = index != ATTRIBUTES or self._is_state(key, value)
+                is_entry = index != ATTRIBUTES or self._is_state(owner, key, old.get(key, ABSENT), value)
                 if is_entry and not is_passed_on and (key not in old or differs(value, old[key])):
                     self._initial_of(owner).setdefault(index, {}).setdefault(key, old.get(key, ABSENT))
                     replaced |= {key} if index == ATTRIBUTES else set()
@@ -259,10 +260,12 @@ class GroupEntries:
             if written := {name for name, _ in hidden_state(owner) - marks} - replaced:
                 self._report_hidden(owner, min(written), is_error=self._are_shared and owner in (optimizer, main))
 
-    def _is_state(self, attribute: str, value: Any) -> bool:
-        """Numbers are, such as a count of steps. A flag may record that the state exists, and is reset with it."""
-        is_flag = type(value) in (bool, str) and self._are_reset and attribute not in OF_OPTIMIZERS
-        return is_flag or type(value) in (int, float) or isinstance(value, Tensor)
+    def _is_state(self, optimizer: Optimizer, name: str, old: Any, new: Any) -> bool:
+        """Numbers are, such as a count of steps. So is a flag, unless the step only clears what a hook has set."""
+        if type(new) in (bool, str) and self._are_reset and name not in OF_OPTIMIZERS:
+            first = self._created.get(optimizer, {}).get(name, getattr(type(optimizer), name, type(new)()))
+            return type(first) is type(new) and first != new and (old is ABSENT or old is first)
+        return type(new) in (int, float) or isinstance(new, Tensor)
 
     def _report_hidden(self, optimizer: Optimizer, name: str, is_error: bool) -> None:
         problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{name}`, outside of its `state`"
