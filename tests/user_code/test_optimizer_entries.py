@@ -1,6 +1,7 @@
 """What an optimizer's step writes into its attributes and parameter groups, as epoch hooks see it."""
 
 import itertools
+import pickle
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -158,6 +160,11 @@ def test_a_flag_is_reset_with_the_state_also_after_resuming(state, weight, seen,
     saves = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1)
     for module in (trained(callbacks=[saves], enable_checkpointing=True), trained(tmp_path / "step=2.ckpt")):
         assert (module.weight.item(), module.seen) == (weight, seen)
+
+
+def test_a_trainer_whose_optimizer_has_a_scheduler_can_be_pickled_after_the_fit():
+    (trainer := silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1, limit_val_batches=0)).fit(BoringModel())
+    assert pickle.loads(pickle.dumps(trainer)).global_step == trainer.global_step > 0
 
 
 def test_a_request_that_the_step_clears_is_not_renewed_by_a_reset():

@@ -163,6 +163,11 @@ def copy_of(places: Places) -> Places:
     return {at: {**place} for at, place in places.items()}
 
 
+def flags_of(optimizer: Optimizer) -> dict[str, bool | str | None]:
+    """None stands for any other attribute, which may not be picklable, as a scheduler's wrapper of ``step``."""
+    return {name: x if type(x) in (bool, str) else None for name, x in added_attributes(optimizer).items()}
+
+
 def is_mutable(value: Any) -> bool:
     """Whether it is data that can change in place, without parameters or opaque objects."""
     if is_constant(value) or type(value) is tuple:
@@ -184,7 +189,7 @@ class GroupEntries:
 
     def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool, *, are_reset: bool = False) -> None:
         self.optimizers, self._are_shared, self._are_reset = optimizers, are_shared, are_reset
-        self._created = {each: added_attributes(each) for each in optimizers}
+        self._created = {each: flags_of(each) for each in optimizers}
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
