@@ -113,8 +113,11 @@ def is_plain_class(kind: Any) -> bool:
     bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, SobolEngine, *Namespace.__mro__)]
     if not any(map(is_ours, bases)):  # Lightning's base class of callbacks has no state, so a helper may derive from it
         bases = [base for base in bases if base.__module__ not in CALLBACK_MODULES]
-    packages = {str(base.__module__).partition(".")[0] for base in bases}
-    return bool(_shows_dict(kind) or slots_of(kind)) and not packages & INFRASTRUCTURE
+    return bool(_shows_dict(kind) or slots_of(kind)) and INFRASTRUCTURE.isdisjoint(map(package_of, bases))
+
+
+def package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
 
 
 def is_plain_object(value: Any) -> bool:

@@ -38,6 +38,7 @@ from lightning_fed.module_state.objects import (
     has_dict,
     is_ours,
     is_plain_object,
+    package_of,
     walk,
 )
 from lightning_fed.module_state.tensor_subclasses import is_variable
@@ -141,10 +142,6 @@ def is_unsearched(value: Any) -> bool:
     is_program = is_users(kinds[0].__module__) and {*map(package_of, kinds)}.isdisjoint(REPORTING)
     reports = any(isinstance(each, (IOBase, Thread)) for each in vars(value).values())
     return isinstance(value, Dataset) or (is_program and not reports)
-
-
-def package_of(kind: type) -> str:
-    return str(kind.__module__).partition(".")[0]
 
 
 def is_printed(value: Any) -> bool:

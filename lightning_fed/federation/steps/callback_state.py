@@ -6,6 +6,7 @@ import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -70,9 +71,7 @@ class CallbackState:
         """Call an epoch hook, which may set a schedule's value from a count of the clients' steps."""
         if self._effect or not self._is_count or self._is_handled():
             return hook(*args, **kwargs)
-        bank = self._local.bank
-        stores = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
-        stores += [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
+        stores = [*chain(*settings_of(self._local.bank))]
         before, result = numbers_of(stores), hook(*args, **kwargs)
         if not equal(numbers_of(stores), before):
             self._warn("changes a setting between epochs", "the change depends on that")
@@ -108,8 +107,7 @@ class CallbackState:
             readers["gradients"] = lambda: fingerprints(each.grad for each in bank.parameters)
         is_due = self._calls <= FIRST_CALLS or not (joint.index or joint.round & (joint.round - 1))
         if is_due and not self._is_handled():
-            groups = [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
-            layers = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
+            layers, groups = settings_of(bank)
             readers |= {
                 "weights": lambda: fingerprints([*bank.parameters, *teacher_weights(bank)]),
                 "buffers": lambda: fingerprints(each for layer in layers for each in layer["_buffers"].values()),
@@ -127,6 +125,12 @@ class CallbackState:
             "Move the hook and its state into the module, where each client has its own.",
             stacklevel=1,
         )
+
+
+def settings_of(bank: Any) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """The attributes of the module's layers, and the optimizers' parameter groups."""
+    layers = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
+    return layers, [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
 
 
 def teacher_weights(bank: Any) -> list[torch.Tensor]:
