@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import dropwhile
 from typing import Any
 
 import torch
@@ -17,10 +18,10 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.steps.direct_calls import call_closure
-from lightning_fed.federation.steps.hooks_in_use import GradientFilter, hooks_after_filters
+from lightning_fed.federation.steps.hooks_in_use import EngineCallback, GradientFilter, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.module_state.shared_values import parameters_of
@@ -129,6 +130,14 @@ class DeferredSteps(ManualSteps):
         """These act on the exchanged gradient, as under automatic optimization."""
         callbacks: list[Any] = self.module.trainer.callbacks  # type: ignore[attr-defined]
         return [each for each in callbacks if isinstance(each, GradientFilter)]
+
+
+def hooks_after_filters(module: LightningModule) -> list[str]:
+    """The other ``on_before_optimizer_step`` hooks that Lightning calls after the first filter, as ``Class.hook``."""
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    hook, later = "on_before_optimizer_step", dropwhile(lambda each: not isinstance(each, GradientFilter), callbacks)
+    owners = [each for each in (*later, module) if not isinstance(each, (GradientFilter, EngineCallback))]
+    return [f"{type(each).__name__}.{hook}" for each in owners if is_in_use(hook, each)]
 
 
 def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:

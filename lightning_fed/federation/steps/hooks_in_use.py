@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import dropwhile, product
+from itertools import product
 from typing import Any
 
 from torch.optim import Optimizer
@@ -90,14 +90,6 @@ def overridden_in_callbacks(module: LightningModule, hooks: tuple[str, ...]) -> 
         if not isinstance(callback, EngineCallback) and is_in_use(hook, callback, Callback)
         if not (isinstance(callback, EntrywiseCallback) and hook == "on_before_optimizer_step")
     ]
-
-
-def hooks_after_filters(module: LightningModule) -> list[str]:
-    """The other ``on_before_optimizer_step`` hooks that Lightning calls after the first filter, as ``Class.hook``."""
-    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
-    hook, later = "on_before_optimizer_step", dropwhile(lambda each: not isinstance(each, GradientFilter), callbacks)
-    owners = [each for each in (*later, module) if not isinstance(each, (GradientFilter, EngineCallback))]
-    return [f"{type(each).__name__}.{hook}" for each in owners if is_in_use(hook, each)]
 
 
 def federated_state_keys(module: LightningModule) -> set[str]:
