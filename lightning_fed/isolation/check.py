@@ -28,6 +28,7 @@ from lightning_fed.isolation.samples import Samples
 from lightning_fed.isolation.sandbox import is_forked, keep_autograd_forkable
 from lightning_fed.isolation.segment import Segment, Settings
 from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.strategies.cohorts.client_curriculum import ClientCurriculum, num_admitted
 
 FIRST_ROUNDS = 10  # after which one client is repeated per round, unless some have not had their turn
 BOUNDARY_CLIENTS = 2  # one of them may be the client whose value all others get
@@ -83,6 +84,11 @@ class IsolationCheck(EngineCallback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if samples_one_client(strategy_of(trainer).federation, trainer.ckpt_path is not None):
             raise ValueError("IsolationCheck needs two clients per round. Run it with a cohort_size of at least 2.")
+        if trainer.ckpt_path is None and ends_before_second_client(trainer):
+            raise ValueError(
+                "IsolationCheck needs two clients per round, but ClientCurriculum admits only one until "
+                f"max_epochs={trainer.max_epochs}. Raise max_epochs, or the curriculum's start."
+            )
         settings = Settings(trainer, Samples(self.timeout), self.tolerance, self.timeout)
         fit = CheckedFit(settings, self.num_clients)
         self.compared = fit.coverage.steps
@@ -245,6 +251,17 @@ def waits_for_clients(federation: Federation) -> bool:
     size = getattr(rule, "size", None)
     admitted = int(federation.sampler.turns_in(federation.round).any(axis=0).sum())
     return rule.looks and isinstance(size, Integral) and admitted <= federation.ranks.world_size < int(size)
+
+
+def ends_before_second_client(trainer: Trainer) -> bool:
+    """Whether a curriculum still admits a single client in the fit's last round."""
+    federation = strategy_of(trainer).federation
+    rule, epochs = federation.participation, trainer.max_epochs or -1
+    if type(rule) is not ClientCurriculum or epochs < 0 or federation.round or len(federation.phases) > 1:
+        return False
+    earlier_rounds = epochs * federation.sampler.rounds_per_epoch - 1
+    counts_rounds = not federation.client_options.changes_work  # else a round may count as several turns
+    return counts_rounds and num_admitted(rule, federation.num_trained, earlier_rounds) == 1
 
 
 def samples_one_client(federation: Federation, is_resumed: bool) -> bool:

@@ -146,10 +146,11 @@ def test_a_round_that_max_steps_ends_is_compared():
         (lambda: {"strategy": fed.FedAvgStrategy(num_clients=1)}, "needs two clients in one process"),
         (lambda: {"strategy": fed.FedAvgStrategy(num_clients=CLIENTS, cohort_size=1)}, "cohort_size of at least 2"),
         (lambda: {"strategy": fed.FedAvgStrategy(participation=fed.ClientCurriculum(1, 4))}, "two clients per round"),
+        (lambda: {"strategy": fed.FedAvgStrategy(participation=fed.ClientCurriculum(2, 99))}, "admits only one until"),
         (lambda: {"module": Net(lambda parameters: torch.optim.SGD(parameters, lr=0.0))}, "compared nothing"),
         (lambda: {"max_epochs": 0}, "compared nothing"),
     ],
-    ids=["no federation", "one client", "cohort of one", "curriculum of one", "no change", "no training"],
+    ids=["no federation", "one client", "cohort of one", "curriculum of one", "slow start", "no change", "no training"],
 )
 def test_it_does_not_pass_without_a_comparison(options, message):
     with pytest.raises(ValueError, match=message):

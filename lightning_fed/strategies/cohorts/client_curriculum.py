@@ -39,8 +39,7 @@ class ClientCurriculum(Participation):
     def choose(self, course: Course) -> np.ndarray:
         if course.round == 0 or not self.waiting:
             N = getattr(course, "num_trained", course.num_clients)  # a user's own course may lack it
-            t = int(course.turns[:N].sum())
-            g = min(N, max(1, int(N * (self.start + (1 - self.start) * t / (self.rounds * self.size)))))
+            g = num_admitted(self, N, int(course.turns[:N].sum()))
             losses = losses_of(np.arange(N), course, chosen=min(self.size, g))
             order = np.argsort(losses if self.first == "easy" else -losses, kind="stable")
             draw = np.random.default_rng(derive_seed(Stream.COHORT, course.seed, course.round))
@@ -57,3 +56,8 @@ class ClientCurriculum(Participation):
     def validate(self, num_clients: int) -> None:
         if self.size > num_clients:
             raise ValueError(f"size={self.size} is more than num_clients={num_clients}: lower it.")
+
+
+def num_admitted(rule: ClientCurriculum, N: int, t: int) -> int:
+    """The paper's g, after clients have taken part t times."""
+    return min(N, max(1, int(N * (rule.start + (1 - rule.start) * t / (rule.rounds * rule.size)))))
