@@ -669,6 +669,14 @@ PROGRAMS = {
         "observers",
         {"strategy": "fedavg", "rounds_per_epoch": 2, "val_check_interval": 0.5, "layer": "spectral_norm"},
     ),
+    "a schedule over chosen cohorts and a long fine-tuning": (
+        "runs",
+        {"strategy": "fedavg-ft", "participation": True, "scheduler": "one_cycle", "argument": ["finetune_epochs", 2]},
+    ),
+    "a curriculum that admits a second client in the last round of a check": (
+        "runs",
+        {"strategy": "fedavg", "participation": True, "isolation": True, "cohort_rule": "curriculum", "max_epochs": 4},
+    ),
     "a curriculum beside a held-out client": (
         "resume",
         {"strategy": "fedetf", "unequal": 45, "participation": True, "cohort_rule": "curriculum", "new_clients": 1}

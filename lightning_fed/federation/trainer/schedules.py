@@ -80,13 +80,23 @@ def count_steps(federation: Federation, epochs: int) -> int:
     sampler, rule = federation.sampler, federation.participation
     rounds = epochs * sampler.rounds_per_epoch
     forecast = forecast_steps(federation, rounds)
-    if forecast is None:
-        rank_zero_warn(
-            f"trainer.estimated_stepping_batches is an upper bound, because the cohorts of {type(rule).__name__} "
-            "are not known in advance. Set local_steps to give all rounds the same length."
-        )
-        return rounds * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
-    return sum(int(steps.max(axis=1).sum()) for steps in forecast)
+    if forecast is not None:
+        return total_steps(forecast)
+    rank_zero_warn(
+        f"trainer.estimated_stepping_batches is an upper bound, because the cohorts of {type(rule).__name__} "
+        "are not known in advance. Set local_steps to give all rounds the same length."
+    )
+    bound = rounds * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
+    if len(federation.phases) == 1:
+        return bound
+    everybody = dict.fromkeys(range(federation.num_trained), 1)  # a phase may take several turns
+    turns = (federation.forecast_turns(round, everybody) for round in range(rounds))
+    return max(bound, total_steps(steps_per_phase(sampler, each) for each in turns))
+
+
+def total_steps(rounds: Iterator[np.ndarray]) -> int:
+    """A phase lasts as long as its largest client trains."""
+    return sum(int(steps.max(axis=1).sum()) for steps in rounds)
 
 
 def forecast_steps(federation: Federation, rounds: int) -> Iterator[np.ndarray] | None:
