@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -56,14 +57,14 @@ def watch_late_initialization(hooks: Any, patches: Patches) -> None:
         before = {each: each.detach().clone() for each in shared() if earlier}
         output = step(*args, **kwargs)
 
-        def end_turn(end: Callable[..., None], *args: Any) -> None:
+        def end_turn(after_step: dict[str, object], end: Callable[..., None], *args: Any) -> None:
             own.close()
             end(*args)
             if bank.bound == part.client:
-                compare(earlier, before, has_stepped=True)
+                compare(after_step, before, has_stepped=True)
 
         if not compare(earlier, before, has_stepped=not local.module.automatic_optimization):
-            own.wrap(hooks, "end", end_turn)
+            own.wrap(hooks, "end", partial(end_turn, flags()))
         return output
 
     own.wrap(local, "_aligned_step", watched)

@@ -635,3 +635,19 @@ def test_so_does_one_whose_hook_restarts_an_average(cohort_size: int, averages: 
     fit(FedAvgStrategy(num_clients=N, cohort_size=cohort_size, seed=0), module)
     heard = " ".join(str(each.message) for each in recwarn)
     assert ("has set its own 'n_averaged'" in heard) == (cohort_size < N and averages)
+
+
+def test_a_counter_of_the_step_beside_an_ordinary_average_does_not(recwarn: Any) -> None:
+    class Averages(Plain):
+        steps = 0
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            self.steps += 1
+            return super().training_step(batch, batch_idx)
+
+        def on_train_batch_end(self, *_: Any) -> None:
+            self.average.lerp_(next(self.net.parameters()).detach().norm(), 0.1)
+
+    (module := seeded(Averages)).register_buffer("average", torch.zeros(()))
+    fit(FedAvgStrategy(num_clients=N, cohort_size=1, seed=0), module)
+    assert module.average > 0 and not any("not sampled before" in str(each.message) for each in recwarn)
