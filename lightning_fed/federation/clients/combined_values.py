@@ -388,7 +388,9 @@ class CombinedValues:
 
     def _warn_of_copies(self) -> None:
         for name in self.results():
-            self._results.warn_of_copies(name, self._all_of(name))
+            from lightning_fed.federation.clients.repeated_results import warn_of_copies
+
+            warn_of_copies(self._results, name, self._all_of(name))
 
     def saved_names(self) -> list[str]:
         """The places that mean the same in another process: neither results nor flags of hooks."""

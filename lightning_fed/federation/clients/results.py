@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Container, Iterator
 from typing import Any
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.callback_numbers import OUTSIDE
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
@@ -107,22 +106,6 @@ class Results:
         collects = can_grow(value) or getattr(value, "default_factory", None) in (list, set, deque)
         has_scalars = not all(has_entries(entry) or getattr(entry, "ndim", 0) for entry in new)  # such as labels
         return collects or has_scalars or not equal(new, self._gathered.get(path, new)[: len(new)])
-
-    def warn_of_copies(self, name: str, values: list[Any]) -> None:
-        """A list that the clients have filled alike and then left alone may be a cache; ``values`` are theirs."""
-        if name.startswith(OUTSIDE) or f"{name}." in self._cleared or not any(self._settled.values()):
-            return
-        held = [{path: each for path, each, _ in self._collections_in(name, value)} for value in values]
-        for path in {path for each in held for path in each if self._settled.get(path) and path in self}:
-            first, *others = [each[path] for each in held if each.get(path)] or [set()]
-            is_repeated = not isinstance(first, set) and len(self._gathered[path]) > len(first)
-            if is_repeated and others and all(equal(first, each) for each in others):
-                self._settled[path] = False
-                rank_zero_warn(
-                    f"Training steps have added the same entries to {path.replace(CONTENTS, '')!r} for every client. "
-                    "Outside these steps it shows all clients' copies. If it is a cache, fill it in setup, or assign "
-                    "the finished list as an attribute."
-                )
 
     def ordered(self, name: str, united: Any) -> Any:
         """The union of the clients' dictionaries, in the order in which they have added the keys."""
