@@ -116,7 +116,7 @@ def is_plain_class(kind: Any) -> bool:
     return bool(_shows_dict(kind) or slots_of(kind)) and INFRASTRUCTURE.isdisjoint(map(package_of, bases))
 
 
-def package_of(kind: type) -> str:
+def package_of(kind: Any) -> str:
     return str(kind.__module__).partition(".")[0]
 
 

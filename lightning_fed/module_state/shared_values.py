@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
+import sys
 import zlib
 from argparse import Namespace
 from collections import deque
@@ -72,9 +73,8 @@ Found = Iterator[tuple[Name, Any]]
 def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
     """Checksums of the iterators, numbers and generators that a module can reach, but not in the objects ``own``."""
     of_clients = {*map(id, (*module.parameters(), *module.buffers()))}
-    found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
     trainer = getattr(module, "_trainer", None)
-    found += hook_values(module, trainer, {id(value) for _, value in found if not isinstance(value, PLAIN)})
+    found = searched_values(module, trainer)
     callbacks = {id(each) for each in getattr(trainer, "callbacks", ()) if not isinstance(each, nn.Module)}
     in_callbacks = tuple(f"{path}." for (_, path), value in found if id(value) in callbacks)
 
@@ -88,13 +88,28 @@ def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
     return checksums_of(each for each in (*found, *attached_values(module, trainer, held, own)) if is_outside(*each))
 
 
-def hook_values(module: nn.Module, trainer: Any, known: Container[int]) -> Found:
-    """What only the hooks of parameters and optimizers lead to."""
+def searched_values(module: nn.Module, trainer: Any) -> list[tuple[Name, Any]]:
+    """The module, the hooks of parameters and optimizers, and installed packages' code, each with its own limit."""
+    found, code = list[tuple[Name, Any]](), list[tuple[Name, Any]]()
+
+    def children(name: Name, value: Any) -> Iterable[tuple[Name, Any]]:
+        if not is_in_code and is_installed_code(value) and package_of(value) != package_of(type(module)):
+            code.append((name, value))
+        elif name[0] != MODULE_ATTRIBUTE or not is_printed(value):  # a config's text covers its many nodes
+            yield from (each for each in references(name, value) if id(each[1]) not in known)
+
     owners = *module.parameters(), *getattr(trainer, "optimizers", ())
     hooks = (hook for owner in owners for kind in OTHER_HOOKS for hook in (getattr(owner, kind, None) or {}).values())
-    roots = [(("the hook", type(getattr(hook, "__self__", hook)).__name__), hook) for hook in hooks]
-    found = walk(roots, lambda name, value: (each for each in references(name, value) if id(each[1]) not in known))
-    return itertools.islice(found, MAX_VALUES // 10)
+    of_hooks = [(("the hook", type(getattr(hook, "__self__", hook)).__name__), hook) for hook in hooks]
+    for roots in ([((MODULE_ATTRIBUTE, type(module).__name__), module)], of_hooks, code):
+        is_in_code, known = roots is code, {id(value) for _, value in found if not isinstance(value, PLAIN)}
+        found += itertools.islice(walk(roots, children), MAX_VALUES // 10)
+    return found
+
+
+def is_installed_code(value: Any) -> bool:
+    origin = sys.modules.get(value.__module__) if isinstance(value, (type, FunctionType)) else None
+    return "-packages" in (getattr(origin, "__file__", None) or "")  # site-packages, or Debian's dist-packages
 
 
 def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]], own: Container[int]) -> Found:

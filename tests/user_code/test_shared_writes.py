@@ -9,7 +9,7 @@ import warnings
 from contextlib import ContextDecorator
 from fractions import Fraction
 from functools import partial
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -98,6 +98,42 @@ class Holds(Shifted):
     def shift(self, x):
         self.change(self.net, x)
         return 0.0
+
+
+class CountsGlobally(torch.nn.Module):
+    def forward(self):
+        CACHE["scale"] += 1
+
+
+class Config:
+    """Stands for OmegaConf's, whose nodes are objects with several attributes."""
+
+    __module__ = "omegaconf.dictconfig"
+
+    def __init__(self):
+        self.weight, self.nodes = 1.0, [SimpleNamespace(values=[*range(50)]) for _ in range(50)]
+
+    def __str__(self):
+        return f"weight: {self.weight}"
+
+
+def bert():
+    from transformers import BertConfig, BertModel
+
+    return BertModel(BertConfig(vocab_size=4, hidden_size=12, num_hidden_layers=1, intermediate_size=4))
+
+
+@pytest.mark.parametrize("make", [Config, bert])
+def test_a_library_does_not_use_up_the_search_before_a_deep_layer(make):
+    module = Holds([make()], lambda net, x: net.deep[0][0][0]())
+    module.net.deep = [[[CountsGlobally()]]]
+    (message,) = warnings_of(module)
+    assert "the global CACHE['scale']" in message
+
+
+def test_a_config_is_named_as_a_whole():
+    (message,) = warnings_of(Holds(Config(), lambda net, x: setattr(net.value, "weight", net.value.weight / 2)))
+    assert "change the attribute Holds.net.value, which" in message and "or an OmegaConf config" in message
 
 
 def decay():

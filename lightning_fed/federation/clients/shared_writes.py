@@ -53,8 +53,8 @@ class SharedWrites:
             rank_zero_warn(
                 f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "
                 "reads such a value, clients affect each other. Keep it in an attribute of the module, which is per "
-                "client unless it is a callback; instead of an iterator, keep a position, and instead of a "
-                "distribution its tensors. IsolationCheck tests whether it matters."
+                "client unless it is a callback or an OmegaConf config; instead of an iterator, keep a position, and "
+                "instead of a distribution its tensors. IsolationCheck tests whether it matters."
             )
         elif self._step == self._start + STEPS:
             self._start, self._changes = max(2 * self._start, SECOND_START), Counter()
