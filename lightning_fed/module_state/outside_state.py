@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
+from itertools import islice
 from types import BuiltinMethodType, CellType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -15,11 +16,11 @@ from torch import Tensor
 from torchmetrics import Metric, MetricCollection
 
 from lightning_fed.module_state.generators import is_generator, position_bytes, position_of, set_position
-from lightning_fed.module_state.objects import has_dict
+from lightning_fed.module_state.objects import has_dict, walk
 from lightning_fed.module_state.references import contents_of, is_unchanged
-from lightning_fed.module_state.shared_values import HOLDERS, is_users, reachable
+from lightning_fed.module_state.shared_values import HOLDERS, Name, is_installed_code, is_printed, is_users, references
 
-MAX_VALUES, MAX_WATCHES = 2000, 256  # that are searched, and that are compared; the nearest first
+MAX_VALUES, MAX_WATCHES = 2000, 256  # that each pass searches, and adds to the comparison; the nearest first
 CACHED_FUNCTION: Any = type(cache(id))
 LARGE = 4096  # entries of a list or a dictionary of which only the length is compared
 
@@ -55,11 +56,15 @@ class OutsideState:
         self.files: dict[int, Any] = {}
         self.iterators: list[str] = []
         self._caches: list[tuple[Any, int]] = []  # each with its number of misses
-        for roots in ([module], others):
-            with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
-                for (_, name), value in reachable([(("", type(root).__name__), root) for root in roots], MAX_VALUES):
-                    self._add(name, value.__self__ if type(value) is BuiltinMethodType else value, roots is not others)
-        del self.watches[MAX_WATCHES:]
+        others = [*others]
+        for children in (own_references, references):  # a library alone can reach the limits
+            most = len(self.watches) + MAX_WATCHES
+            for roots in ([module], others):
+                with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
+                    found = walk([(("", type(root).__name__), root) for root in roots], children)
+                    for (_, name), x in islice(found, MAX_VALUES):
+                        self._add(name, x.__self__ if type(x) is BuiltinMethodType else x, roots is not others)
+            del self.watches[most:]
 
     def include(self, objects: Iterable[Any], leaves: Iterable[tuple[str, Any]]) -> None:
         """Add the metrics among some objects, and named tensors, arrays and generators, regardless of limits."""
@@ -114,6 +119,11 @@ class OutsideState:
         is_new = id(value) not in self.seen and id(value) not in self._known
         self.seen[id(value)] = value
         return is_new
+
+
+def own_references(name: Name, value: Any) -> Iterable[tuple[Name, Any]]:
+    """Without what the code of installed packages refers to, and without the nodes of a config."""
+    return () if is_installed_code(value) or is_printed(value) else references(name, value)
 
 
 def is_users_object(value: Any) -> bool:

@@ -131,6 +131,16 @@ def test_a_library_does_not_use_up_the_search_before_a_deep_layer(make):
     assert "the global CACHE['scale']" in message
 
 
+def test_nor_does_it_hide_that_layer_from_a_vectorized_trial():
+    def calls(clients_per_step):
+        module = Holds(Config(), lambda net, x: net.deep[0][0][0]())
+        module.net.deep, before = [[[CountsGlobally()]]], CACHE["scale"]
+        warnings_of(module, FedAvgStrategy(num_clients=CLIENTS, clients_per_step=clients_per_step))
+        return CACHE["scale"] - before
+
+    assert calls(CLIENTS) == calls(1) > 0
+
+
 def test_a_config_is_named_as_a_whole():
     (message,) = warnings_of(Holds(Config(), lambda net, x: setattr(net.value, "weight", net.value.weight / 2)))
     assert "change the attribute Holds.net.value, which" in message and "or an OmegaConf config" in message
