@@ -677,6 +677,10 @@ PROGRAMS = {
         "runs",
         {"strategy": "fedavg", "participation": True, "isolation": True, "cohort_rule": "curriculum", "max_epochs": 4},
     ),
+    "the export of an idle client, beside others that have changed a frozen parameter": (
+        "later",
+        {"strategy": "fedsa-lora", "clients": 5, "cohort_size": 2, "body": "convolution", "renorms": True},
+    ),
     "a curriculum beside a held-out client": (
         "resume",
         {"strategy": "fedetf", "unequal": 45, "participation": True, "cohort_rule": "curriculum", "new_clients": 1}

@@ -109,6 +109,7 @@ class ClientModels(Mapping[int, SavedModel]):
             for clients, state in block["clients"]
             for row, client in enumerate(clients)
         }
+        self._initial = {name: value for block in blocks.values() for name, value in block.get("initial", {}).items()}
         self._keys = self._renamed_keys()
 
     def _renamed_keys(self) -> dict[str, str]:
@@ -166,6 +167,8 @@ class ClientModels(Mapping[int, SavedModel]):
                 if not (is_resized or name.startswith(f"{AUXILIARY}.")):
                     model[name] = tensor
         own, place = self._own.get(client, ({}, 0))
+        # Of what only other clients have changed, the consensus model has their mean.
+        model.update({name: self._initial[name].clone() for name in (self._initial.keys() & model.keys()) - own.keys()})
         model.update(parts_of({name: values for name, values in own.items() if name in model}, [place])[0])
         warn_of_extra_state(model, own)
         # Buffers that are not saved are in no state dictionary.
