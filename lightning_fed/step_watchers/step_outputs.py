@@ -36,17 +36,17 @@ class WatchedOutputs(dict[str, Any]):
         return ValuesView(self)
 
 
-def watch_outputs(callback: Callback, active: Callable[[], int], has_peers: bool, sums: bool, patches: Patches) -> None:
+def watch_outputs(callback: Callback, federation: Any, sums: bool, is_exact: bool, patches: Patches) -> None:
     """Warn when its ``on_train_batch_end`` first reads an entry of ``outputs`` that misrepresents the clients.
 
     Args:
         callback: the user's.
-        active: returns how many clients of this rank the Trainer step has trained.
-        has_peers: the rank has several clients.
+        federation: whose fit.
         sums: the callback has a hook for the end of an epoch, where it may report a mean.
+        is_exact: it may test ``type(outputs)``, so it gets the original, and is taken to read every entry.
         patches: that last until the fit ends.
     """
-    has_warned, counts = False, set[int]()
+    has_warned, counts, has_peers = False, set[int](), len(federation.exchange.clients) > 1
 
     def is_misleading(key: str) -> bool:
         return not has_warned and (sums and len(counts) > 1 if key == "loss" else has_peers)
@@ -63,8 +63,11 @@ def watch_outputs(callback: Callback, active: Callable[[], int], has_peers: bool
             )
 
     def call(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        counts.add(active())
+        counts.add(len(federation.position.joint_batch.parts))
         if len(args) < 3 or type(args[2]) is not dict or not any(map(is_misleading, args[2])):
+            return hook(*args, **kwargs)
+        if is_exact:
+            report(next(filter(is_misleading, args[2])))
             return hook(*args, **kwargs)
         outputs = WatchedOutputs(args[2])
         outputs.report = report

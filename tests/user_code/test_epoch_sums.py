@@ -212,6 +212,30 @@ def test_a_callback_may_ask_for_the_exact_type_of_its_outputs():
     assert kinds == {dict}
 
 
+class Converts(Callback):
+    def on_train_batch_end(self, trainer, module, outputs, *_):
+        self.last = outputs["x"].type(torch.float64)
+
+
+class TestsType(Callback):
+    def on_train_batch_end(self, trainer, module, outputs, *_):
+        self.last = outputs["x"] if type(outputs) is dict else None
+
+
+class NamesModule(Callback):
+    def on_train_batch_end(self, trainer, module, outputs, *_):
+        self.last = type(module).__name__
+
+
+@pytest.mark.parametrize(("kind", "warns"), [(Converts, True), (TestsType, True), (NamesModule, False)])
+def test_one_that_mentions_a_type_still_learns_that_its_outputs_are_one_clients(kind, warns, recwarn):
+    module, callback = ReturnsMean("list"), kind()
+    module.configure_callbacks = lambda: callback
+    fit(module)
+    assert callback.last is not None
+    assert any("its outputs are one client's" in str(each.message) for each in recwarn) == warns
+
+
 def test_a_callback_may_move_its_outputs_to_a_device():
     class Moves(Callback):
         def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):

@@ -154,12 +154,12 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
 
             postpone_monitor(callback, hooks, fit.patches)
             continue
-        takes_subclass = hook.names and "type" not in hook.names  # `type(outputs) == dict` must stay true
-        if name == END and hook.choice is None and takes_subclass and federation.num_clients > 1:
+        if name == END and hook.choice is None and hook.names and federation.num_clients > 1:
             from lightning_fed.step_watchers.step_outputs import watch_outputs
 
-            has_peers, sums = len(federation.exchange.clients) > 1, is_in_use("on_train_epoch_end", callback, Callback)
-            watch_outputs(callback, lambda: len(federation.position.joint_batch.parts), has_peers, sums, fit.patches)
+            sums, is_exact = is_in_use("on_train_epoch_end", callback, Callback), "type" in hook.names
+            if not is_exact or reads(getattr(callback, END), [UNKNOWN, UNKNOWN, Argument(), UNKNOWN, UNKNOWN]):
+                watch_outputs(callback, federation, sums, is_exact, fit.patches)
         if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
             from lightning_fed.federation.steps.recorded_values import RecordedValues
 
