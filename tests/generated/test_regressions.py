@@ -852,6 +852,7 @@ PROGRAMS = {
             ("resumed_replicas", "MoDeST's buffers", {"strategy": "modest", "observes_range": True}),
             ("resumed_replicas", "a server's stale buffers", {"strategy": "fedbuff", "queue": True}),
             ("resumed_sites", "their own rates", {"reads_rate": True, "rate_by_loss": True}),
+            ("resumed_sites", "rates that divide", {"strategy": "scaffold", "save": "step", "rate_by_loss": True}),
             ("resumed_replicas", "a mixture's weights", {"strategy": "fedgmm", "batchnorm": True, "save_at": 2}),
             ("resumed_replicas", "prototypes", {"strategy": "fedproto", "batchnorm": True, "save_at": 2}),
             ("resumed_sites", "a curriculum", SHRINKING_DATA),

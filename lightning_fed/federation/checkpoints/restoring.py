@@ -119,6 +119,8 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
             take_running_values(saved, federation, start, content)
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
+            if federation.joint_index and "applied_rates" in content:  # the header has only its writer's
+                federation.position.applied_rates = AppliedRates(content["applied_rates"])
         saved.positions |= copy.deepcopy(content.get("positions", {}))
         saved.initial |= content.get("initial", {})
         positions = clients_of_block(federation, start, stop, content)

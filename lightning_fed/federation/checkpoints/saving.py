@@ -383,6 +383,7 @@ def contents_of(
             **({"results": results} if is_within_epoch and (results := bank.own.saved_results()) else {}),
             "running": running,
             **({"steps_taken": taken} if (taken := federation.position.steps_taken) else {}),
+            **({"applied_rates": federation.position.applied_rates.state()} if federation.joint_index else {}),
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
