@@ -39,10 +39,6 @@ class Position:
     # By joint step and client: the loss and the recorded logs of local steps that were taken ahead of the Trainer.
     steps_taken: dict[int, dict[int, list[Any]]] = field(default_factory=dict)
 
-    def has_taken(self, joint: JointBatch) -> bool:
-        taken = self.steps_taken.get(joint.index) if joint.round == self.round else None
-        return taken is not None and all(part.client in taken for part in joint.parts)
-
     def visit(self, joint: JointBatch) -> None:
         """Go to any step of the current round."""
         self.joint_batch, self.joint_index = joint, joint.index

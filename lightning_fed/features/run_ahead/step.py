@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import islice
 
 import torch
@@ -16,11 +17,17 @@ from lightning_fed.features.run_ahead.guard import Guard
 from lightning_fed.features.run_ahead.logs import recording
 from lightning_fed.features.run_ahead.minibatches import Minibatches
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.position import Position
 from lightning_fed.federation.steps.direct_calls import Outcome
 from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.federation.steps.joint_step import JointStep, Run
 
 MAX_EXTRA_BYTES = 2**26  # of starting models that are copied although no optimizer state is saved in return
+
+
+def has_taken(position: Position, joint: JointBatch) -> bool:
+    taken = position.steps_taken.get(joint.index) if joint.round == position.round else None
+    return taken is not None and all(part.client in taken for part in joint.parts)
 
 
 class RunningAhead(JointStep):
@@ -56,7 +63,7 @@ class RunningAhead(JointStep):
         if guard.has_failed or (starts := self._copy_rows(optimizer)) is None:
             self._is_off = True
             return
-        self.federation.sampler.is_taken = position.has_taken
+        self.federation.sampler.is_taken = partial(has_taken, position)
         count, turns = self._minibatches.by_client(first)
         try:
             for number in range(steps):  # a share of the work for each step of the progress bar
