@@ -32,6 +32,7 @@ class Position:
 
     joint_batch: JointBatch = field(default_factory=lambda: JointBatch(0, 0, False, []))  # the newest one
     applied_rates: AppliedRates = field(default_factory=AppliedRates)
+    last_work: int = 0  # the round's joint steps up to this rank's last minibatch; idle ones miss rates set by hand
     most_steps: int | None = None  # the local steps after which the round has ended early
     dropped: np.ndarray = field(default_factory=no_clients)  # clients that were left out because they were not finite
     buffers_before: Tensor = field(default_factory=lambda: torch.empty(0))  # float buffers, if steps may be undone
@@ -45,6 +46,7 @@ class Position:
 
     def end_step(self, joint: JointBatch) -> None:
         self.joint_index, self.previous_step = joint.index + 1, [joint.round, joint.index]
+        self.last_work = self.joint_index if joint.parts else self.last_work
 
     def end_round(self, turns: np.ndarray | int) -> None:
         self.turns += turns
@@ -54,7 +56,7 @@ class Position:
         """Continue in another round, by default at its start."""
         self.round, self.joint_index, self.most_steps = round, joint_index, None
         self.applied_rates = AppliedRates() if rates is None else rates
-        self.steps_taken = {}
+        self.steps_taken, self.last_work = {}, 0
 
     def begin_epoch(self, round: int) -> None:
         self.epoch_start = round

@@ -75,14 +75,13 @@ def show_loaded(saved: FederationCheckpoint, federation: Federation, loaded: lis
 @refusing_by_name
 def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     """Rows, buffers, counters, bytes, the algorithm's state, and the position in the run."""
-    bank, exchange = federation.bank, federation.exchange
+    bank, exchange, now = federation.bank, federation.exchange, federation.position
     check_order(saved, bank.whole_layers)
     saved.sharding, saved.shared_layers = federation.sharding, len(bank.shared_layers)
-    rates = AppliedRates(saved.header.get("applied_rates"))
-    federation.position.go_to(saved.header["round"], saved.header["joint_index"], rates)
-    federation.position.begin_epoch(saved.epoch_start(rounds_per_epoch=1))  # until the training data are known
-    federation.position.previous_step = saved.header.get("previous_step")
-    federation.position.typical_step = {**saved.header.get("typical_step", {})}
+    now.go_to(saved.header["round"], saved.header["joint_index"], AppliedRates(saved.header.get("applied_rates")))
+    now.begin_epoch(saved.epoch_start(rounds_per_epoch=1))  # until the training data are known
+    now.previous_step = saved.header.get("previous_step")
+    now.typical_step = {**saved.header.get("typical_step", {})}
     bank.training.model = saved.header.get("model", MAIN)
     federation.turns[:] = saved.header["turns"]
     federation.data.legacy_data_order = saved.header.get("legacy_data_order", False)
@@ -110,8 +109,8 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
         hold_rows(federation, federation.cohort)
     matrices = [(bank.rows.matrix, "rows"), (bank.buffers.matrix, "buffers")]
     if federation.may_undo_steps and federation.joint_index:
-        federation.position.buffers_before = torch.empty_like(bank.buffers.matrix)
-        matrices.append((federation.position.buffers_before, "buffers_before"))
+        now.buffers_before = torch.empty_like(bank.buffers.matrix)
+        matrices.append((now.buffers_before, "buffers_before"))
     own_state = federation.state.of_clients()
     without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
     for start, stop, content in blocks(saved, federation):
@@ -119,14 +118,14 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
             take_running_values(saved, federation, start, content)
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
-            if federation.joint_index and "applied_rates" in content:  # the header has only its writer's
-                federation.position.applied_rates = AppliedRates(content["applied_rates"])
         saved.positions |= copy.deepcopy(content.get("positions", {}))
         saved.initial |= content.get("initial", {})
         positions = clients_of_block(federation, start, stop, content)
+        if now.joint_index and positions and content.get("last_work", -1) >= now.last_work:  # who has worked longest
+            now.last_work, now.applied_rates = content["last_work"], AppliedRates(content["applied_rates"])
         for index, taken in content.get("steps_taken", {}).items():
             mine = copy.deepcopy({client: step for client, step in taken.items() if client in positions})
-            federation.position.steps_taken.setdefault(index, {}).update(moved(mine, bank.placement.compute))
+            now.steps_taken.setdefault(index, {}).update(moved(mine, bank.placement.compute))
         for clients, state in content["clients"]:
             idle = without_rows if state["own"] else ()  # module attributes persist between rounds
             if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:

@@ -368,7 +368,7 @@ def contents_of(
     federation: Federation, running: Any, weights: Mapping[str, Any], disk: Disk
 ) -> dict[str, dict[str, Any]]:
     """What this rank writes, by the names of the files; ``weights`` is the ``state_dict`` of the ordinary file."""
-    bank, contents = federation.bank, {}
+    bank, now, contents = federation.bank, federation.position, {}
     own_state, is_within_epoch = federation.state.of_clients(), isinstance(running, dict) and "logs" in running
     if disk.writes_clients:
         clients, sources = federation.exchange.clients, federation.sources
@@ -383,7 +383,7 @@ def contents_of(
             **({"results": results} if is_within_epoch and (results := bank.own.saved_results()) else {}),
             "running": running,
             **({"steps_taken": taken} if (taken := federation.position.steps_taken) else {}),
-            **({"applied_rates": federation.position.applied_rates.state()} if federation.joint_index else {}),
+            **({"last_work": now.last_work, "applied_rates": now.applied_rates.state()} if now.joint_index else {}),
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
