@@ -16,7 +16,8 @@ X = torch.randn(24, FEATURES, generator=torch.Generator().manual_seed(0))
 
 def is_warned(words, name, module, recwarn):
     entry = StrategyRegistry[name]
-    trainer = silent_trainer(entry["strategy"](**entry["init_params"], num_clients=3), max_epochs=3)
+    options = entry["init_params"] | ({"local_steps": 4} if name == "diloco" else {})  # its default is 500
+    trainer = silent_trainer(entry["strategy"](**options, num_clients=3), max_epochs=3)
     trainer.fit(module, DataLoader(TensorDataset(X, X[:, :1]), 4))
     return any(words in str(each.message) for each in recwarn)
 
