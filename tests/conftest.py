@@ -73,21 +73,7 @@ def pytest_collection_finish() -> None:
     from lightning_fed.isolation.sandbox import keep_autograd_forkable  # only after the environment is set
 
     # Ranks fork from a server that has done the slow imports. Set after collection: benchmarks set a list on import.
-    multiprocessing.set_forkserver_preload(
-        [
-            "diffusers.loaders.lora_base",
-            "diffusers.models.autoencoders",
-            "lightning_fed.callbacks",
-            "lightning_fed.data",
-            "lightning_fed.modules.diffusion",
-            "pytest",
-            "s3fs",  # Lightning imports it to check any checkpoint folder
-            "sklearn.datasets",
-            "timm",
-            "torch.distributed.algorithms.ddp_comm_hooks",
-            "torch.distributed.checkpoint",
-        ]
-    )
+    multiprocessing.set_forkserver_preload(["fork_server"])
     # A pytest-xdist worker runs from this file name, for which inspect.stack() would search all modules at each call.
     inspect.modulesbyfile["<string>"] = "__main__"
     keep_autograd_forkable()  # a worker's first test may compile

@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 import torch
 
-context = multiprocessing.get_context("forkserver")  # see conftest.py for the modules that it preloads
+context = multiprocessing.get_context("forkserver")  # see fork_server.py for what it preloads
 TESTS = Path(__file__).parent
 SEARCH_PATH = os.pathsep.join([str(TESTS.parent), str(TESTS / "startup")])  # PYTHONPATH of a new interpreter
 
