@@ -20,7 +20,7 @@ import torch
 from hypothesis import given, settings
 from ranks import end_idle_ranks
 
-pytest_plugins = ["tiers"]
+pytest_plugins = ["class_caches", "tiers"]
 
 # Before any library reads them, and for the processes that tests start.
 os.environ["WANDB_MODE"] = "offline"
