@@ -5,19 +5,15 @@ from copy import deepcopy
 import pytest
 import torch
 from federations import silent_trainer
-from lightning.pytorch.strategies import StrategyRegistry
 from module_zoo import FEATURES, Net
+from site_runs import named
 from torch.utils.data import DataLoader, TensorDataset
-
-import lightning_fed  # noqa: F401  # registers the names
 
 X = torch.randn(24, FEATURES, generator=torch.Generator().manual_seed(0))
 
 
 def is_warned(words, name, module, recwarn):
-    entry = StrategyRegistry[name]
-    options = entry["init_params"] | ({"local_steps": 4} if name == "diloco" else {})  # its default is 500
-    trainer = silent_trainer(entry["strategy"](**options, num_clients=3), max_epochs=3)
+    trainer = silent_trainer(named(name, num_clients=3), max_epochs=3)
     trainer.fit(module, DataLoader(TensorDataset(X, X[:, :1]), 4))
     return any(words in str(each.message) for each in recwarn)
 
