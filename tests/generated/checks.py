@@ -468,7 +468,8 @@ class Trial(RankChecks):
             p["pruning"] = "masks"
         if "stream" in p:  # plain Lightning does not count a stream, and takes a limit for its length
             p = without(p, "limit_train_batches", *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT))
-            if p.get("val_check_interval", 0) > 3 - ("drop_last" in p):  # longer than the epoch: it never validates
+            shortest = 3 - ("drop_last" in p) - (p.get("curriculum") == "shrinks")
+            if p.get("val_check_interval", 0) > shortest:  # it never validates in an epoch that is shorter
                 del p["val_check_interval"]
         p |= {"identical": True, **({"data": "loaders"} if {"data", "stream"} & {*p} else {})}
         is_live = "val_check_interval" in p or self.p["strategy"] != "fedavg"  # a server shows the last round's model
