@@ -23,7 +23,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from lightning_fed.isolation.sandbox import keep_autograd_forkable
 from tests.generated.checks import RESUMED_IN_MODE, Trial
 from tests.generated.fits import fit
-from tests.generated.verdicts import Outcome, Verdict
+from tests.generated.verdicts import FAILURES, Outcome, Verdict
 
 DEADLINE = 180  # seconds for one program
 ON_TWO_RANKS = "ranks", "replicas", "moved", "sharded", "sites", *RESUMED_IN_MODE
@@ -57,7 +57,10 @@ class Worker:
         if len(names) == 1:
             return {names[0]: Verdict("crashed", "hangs or dies")}
         verdicts = self.check(p, names[:1])  # find the check that caused it
-        return verdicts if self.process is None else verdicts | self.check(p, names[1:])
+        verdicts |= {} if self.process is None else self.check(p, names[1:])
+        if not any(verdict.outcome in FAILURES for verdict in verdicts.values()):
+            warnings.warn(f"A worker hung or died once, and not when it repeated {names} of {p}.", stacklevel=1)
+        return verdicts
 
     def close(self):
         if self.process is not None:
