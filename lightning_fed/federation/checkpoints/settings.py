@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from lightning_fed.federation.checkpoints.descriptions import matches
 from lightning_fed.federation.plan.local_work import LocalWork
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -158,6 +157,8 @@ def require_equal(theirs: Mapping[str, Any], mine: Mapping[str, Any], checkpoint
     Raises:
         ValueError: naming the first setting that differs, both values and the way out.
     """
+    from lightning_fed.federation.checkpoints.descriptions import matches
+
     for name, value in mine.items():
         if name in theirs and not matches(theirs[name], value, is_default):
             raise ValueError(
