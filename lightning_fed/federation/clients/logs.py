@@ -137,6 +137,7 @@ class ClientLogs:
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
         read_from_others: the names of the Trainer's metrics that clients have read without having their own value.
+        read_by_schedulers: the names that schedulers have read, while the Trainer steps them.
     """
 
     module: LightningModule
@@ -160,6 +161,7 @@ class ClientLogs:
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
     warns_of_synced_steps: bool = field(default=False, init=False)
     read_from_others: set[str] = field(default_factory=set, init=False)
+    read_by_schedulers: set[str] | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
@@ -330,14 +332,23 @@ class ClientLogs:
 
     def warn_of_reads(self) -> None:
         """Warn if a turn of this joint step has read a step value that other clients have logged."""
-        for name in self._step_values if self.read_from_others else ():
-            if {name, forked(name, "step")} & self.read_from_others:
-                warnings.warn(
-                    f"A client has read {name!r} from the Trainer's metrics before logging it, and got a mean over "
-                    "clients. If training depends on the previous value, keep it in an attribute of the module.",
-                    stacklevel=1,
-                )
+        for name in self.step_names_in(self.read_from_others):
+            warnings.warn(
+                f"A client has read {name!r} from the Trainer's metrics before logging it, and got a mean over "
+                "clients. If training depends on the previous value, keep it in an attribute of the module.",
+                stacklevel=1,
+            )
         self.read_from_others.clear()
+
+    def step_names_in(self, read: set[str]) -> list[str]:
+        """Those of this joint step's values whose names were read."""
+        return [name for name in self._step_values if {name, forked(name, "step")} & read] if read else []
+
+    def publish_early(self) -> None:
+        """Publish this joint step's means before :meth:`publish_step`, if all turns are over."""
+        if self._step_values and not self.is_in_turn:
+            with Patch(self.module, "_current_fx_name", "training_step"):
+                self.publish_means(self._step_values, of_all_ranks=self.is_alone)
 
     def own_values(self) -> Iterator[tuple[str, Tensor, LogEntry]]:
         """What the client whose turn it is has logged on steps last, by name; nothing if it is nobody's."""

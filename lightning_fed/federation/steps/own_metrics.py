@@ -27,6 +27,8 @@ class OwnMetrics:
 
     @staticmethod
     def _metrics(logs: ClientLogs, kind: str, connector: _LoggerConnector) -> dict[str, Any]:
+        if logs.read_by_schedulers is not None:
+            logs.publish_early()
         metrics: dict[str, Any] = getattr(_LoggerConnector, kind).fget(connector)
         if logs.of_wave:
             raise CannotVectorize("reads the Trainer's metrics, which differ between clients")
@@ -39,7 +41,8 @@ class OwnMetrics:
                 own[on_step] = value
             elif kind == "progress_bar_metrics" and entry.prog_bar:
                 own[on_step] = convert_tensors_to_scalars(value)
-        return ClientMetrics(metrics, own, logs.read_from_others) if logs.is_in_turn else metrics
+        shown = ClientMetrics(metrics, own, logs.read_from_others) if logs.is_in_turn else metrics
+        return shown if logs.read_by_schedulers is None else ClientMetrics(shown, {}, logs.read_by_schedulers)
 
 
 class ClientMetrics(dict[str, Any]):

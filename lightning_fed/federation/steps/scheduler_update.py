@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -29,8 +30,21 @@ class SchedulerUpdate:
         self._is_outdated: bool | None = None  # hooks see the earlier rate; None until they first do
 
     def install(self, patches: Patches) -> None:
-        self._update, self._patches = self._loop.update_lr_schedulers, patches
+        self._update_all, self._patches = self._loop.update_lr_schedulers, patches
         patches.set(self._loop, "update_lr_schedulers", self._when_due)
+
+    def _update(self, interval: str, update_plateau_schedulers: bool) -> None:
+        """As in Lightning, a scheduler finds what this step has logged in the Trainer's metrics."""
+        logs, read = self._local.logs, set[str]()
+        with Patch(logs, "read_by_schedulers", read):
+            self._update_all(interval, update_plateau_schedulers)
+        lacks_clients = self._local.federation.num_clients > 1 and (logs.is_in_turn or not logs.is_alone)
+        for name in logs.step_names_in(read) if lacks_clients else ():
+            warnings.warn(
+                f"A scheduler reads {name!r} from the Trainer's metrics before all clients' values of this step are "
+                "there. To get their mean, use ReduceLROnPlateau, or step the scheduler in on_train_epoch_end.",
+                stacklevel=1,
+            )
 
     @property
     def is_pending(self) -> bool:
