@@ -21,6 +21,7 @@ from lightning_fed._lightning.patches import ACTIVE
 from lightning_fed.federation.clients.creation_flags import CreationFlags
 from lightning_fed.federation.clients.foreign_reads import ForeignReads
 from lightning_fed.federation.clients.places import CONTENTS, Place
+from lightning_fed.federation.clients.rebuilt_layers import replacement_error
 from lightning_fed.federation.clients.values import atoms_of, is_constant, is_data, is_leaf
 from lightning_fed.module_state.objects import closure_of, is_ours, walk
 
@@ -117,16 +118,11 @@ def warn_of_computed(name: str) -> None:
     )
 
 
-def added_layers(module: nn.Module, earlier: Container[int], federated: Iterable[nn.Module]) -> dict[str, Any]:
+def added_layers(module: nn.Module, earlier: Container[int], rebuilt: Container[str]) -> dict[str, Any]:
     """Steps may create layers without state, such as a loss with class weights. ``earlier`` has the others' ids."""
-    now = {id(part) for part in module.modules()}
-    added = {name: part for name, part in module.named_modules() if id(part) not in earlier}
-    is_removed = any(id(part) in earlier and id(part) not in now for part in federated)
-    if is_removed or any(has_weights(x) or (has_buffers(x) and not isinstance(x, _Loss)) for x in added.values()):
-        raise ValueError(
-            f"A training step of {type(module).__name__} replaced a submodule, so the clients of a rank "
-            "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
-        )
+    added = {name: part for name, part in module.named_modules() if id(part) not in earlier and name not in rebuilt}
+    if any(has_weights(x) or (has_buffers(x) and not isinstance(x, _Loss)) for x in added.values()):
+        raise replacement_error(module)
     return added
 
 
