@@ -157,6 +157,7 @@ class Companion(EngineCallback):
         # Lightning would look at the signature of `training_step` again for every batch.
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
         patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "on_run_start", partial(self._start_validation, trainer))
+        patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "on_run_end", self.fit.running.end_validation)
         self._follow_epoch_hooks(trainer)
 
     def _follow_epoch_hooks(self, trainer: Trainer) -> None:
