@@ -16,12 +16,19 @@ from lightning_fed import FedAvgStrategy
 DATA = DataLoader(TensorDataset(torch.ones(8, FEATURES), torch.ones(8, 1)))
 
 
+class InList(list):
+    update, reset = list.append, list.clear
+
+    def compute(self):
+        return len(self)
+
+
 class Counts(Net):
     """Records the training samples since the last reset."""
 
-    def __init__(self, reset):
+    def __init__(self, reset, kind):
         super().__init__()
-        self.samples, self.reset, self.record = SumMetric(), reset, (seen := []).append
+        self.samples, self.reset, self.record = kind(), reset, (seen := []).append
         self.seen = lambda: seen
 
     def training_step(self, batch, batch_idx):
@@ -43,7 +50,7 @@ class Counts(Net):
             self.samples.reset()
 
 
-def fits(reset, folder, interval=1.0, devices=1):
+def fits(reset, folder, interval=1.0, devices=1, kind=SumMetric):
     """The records of a whole and a resumed fit, and whether there was a warning."""
     records = []
     with warnings.catch_warnings(record=True) as caught:
@@ -52,9 +59,9 @@ def fits(reset, folder, interval=1.0, devices=1):
             saves = ModelCheckpoint(folder, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
             settings = dict(max_epochs=2, num_sanity_val_steps=0, val_check_interval=interval, callbacks=[saves])
             trainer = silent_trainer(FedAvgStrategy(num_clients=2), devices, enable_checkpointing=True, **settings)
-            trainer.fit(module := Counts(reset), DATA, DATA, ckpt_path=checkpoint)
+            trainer.fit(module := Counts(reset, kind), DATA, DATA, ckpt_path=checkpoint)
             records.append(module.seen())
-    return *records, any("has reset the metric 'samples'" in str(each.message) for each in caught)
+    return *records, any("has reset or changed ['samples']" in str(each.message) for each in caught)
 
 
 @pytest.mark.parametrize("reset", ["by hand", "by logging"])
@@ -67,8 +74,13 @@ def test_a_metric_that_is_not_reset_goes_on(tmp_path):
     assert fits(None, tmp_path, 2) == ([4, 8, 12, 16], [8, 12, 16], False)
 
 
-def test_a_reset_after_the_checkpoint_warns(tmp_path):
-    assert fits("late", tmp_path)[2]
+def test_the_reset_of_a_list_lasts(tmp_path):
+    assert fits("by hand", tmp_path, kind=InList) == ([8, 8], [8], False)
+
+
+@pytest.mark.parametrize("kind", [SumMetric, InList])
+def test_a_reset_after_the_checkpoint_warns(kind, tmp_path):
+    assert fits("late", tmp_path, kind=kind)[2]
 
 
 @pytest.mark.integration

@@ -51,7 +51,7 @@ class RunningValues:
         self.logs = logs
         self.epoch_is_over = False  # and what it has logged is published
         self._before_validation: dict[str, Any] | None = None
-        self._saved_in_validation: dict[str, Any] = {}  # the states of metrics
+        self._saved_in_validation: Any = None  # a `SavedInValidation`
         self._of_interrupted_run: list[dict[str, Any]] = []
         self._waiting: list[tuple[str, dict[str, Any]]] = []  # its states of metrics, which a step may yet create
         self.published: dict[str, Tensor] = {}
@@ -72,11 +72,9 @@ class RunningValues:
     def end_validation(self, run_hooks: Callable[[], Any]) -> Any:
         """Wraps the last hooks of a validation."""
         outputs = run_hooks()
-        if self._saved_in_validation:
-            from lightning_fed.federation.checkpoints.validation_resets import warn_of_later_resets
-
-            warn_of_later_resets(self.module, self._saved_in_validation)
-            self._saved_in_validation = {}
+        saved, self._saved_in_validation = self._saved_in_validation, None
+        if saved is not None:
+            saved.warn_of_later_changes()
         return outputs
 
     def end_epoch(self) -> None:
@@ -90,11 +88,11 @@ class RunningValues:
         if self.module.trainer.validating:
             if (before := self._before_validation) is None:
                 return None
-            from lightning_fed.federation.checkpoints.validation_resets import after_resets
+            from lightning_fed.federation.checkpoints.validation_resets import SavedInValidation
 
-            self._saved_in_validation = after_resets(self.module, before["metrics"])
+            self._saved_in_validation = SavedInValidation(self.module, before["metrics"])
             # Else resuming would replace what validation has added to the `state_dict`, such as a best score.
-            return before | {"metrics": self._saved_in_validation | self._persistent()}
+            return before | {"metrics": self._saved_in_validation.metrics | self._persistent()}
         self.take()
         return self._now()
 
