@@ -72,17 +72,14 @@ class ChangeDetector:
         """Search the module, which must hold the values that all clients start with."""
         self._before_scan()
         if "graph" in vars(self) and vars(self).pop("graph").has_other_submodules():
-            self._follow_rebuilt()
+            from lightning_fed.federation.clients.rebuilt_layers import follow_rebuilt
+
+            follow_rebuilt(self._module, self.common, self._parts)
         self._modules = {id(part): part for part in self._module.modules()}
         self.common.clear()
         self.common.update(self.graph.paths)
         self.leaves.follow(self.graph.leaves)
         self.is_stale = False
-
-    def _follow_rebuilt(self) -> list[str]:
-        from lightning_fed.federation.clients.rebuilt_layers import follow_rebuilt
-
-        return follow_rebuilt(self._module, self.common, self._parts)
 
     def refresh(self, thorough: bool) -> None:
         """Take the module as the baseline. It is searched again unless only constants or opaque objects changed."""
@@ -137,13 +134,13 @@ class ChangeDetector:
             return
         changes, created = [*self.graph.changes()], dict[str, Any]()
         if had_turn and self.graph.has_other_submodules():
-            from lightning_fed.federation.clients.rebuilt_layers import check_rebuilt, records_rebuilding
+            from lightning_fed.federation.clients.rebuilt_layers import check_rebuilt, follow_rebuilt, is_flag_of
             from lightning_fed.federation.clients.shared_creations import added_layers
 
-            rebuilt = self._follow_rebuilt()
+            rebuilt = follow_rebuilt(self._module, self.common, self._parts)
             check_rebuilt(self._module, self._parts, self._modules, rebuilt)
             created = added_layers(self._module, self._modules, rebuilt)
-            changes = [(place, old) for place, old in changes if not records_rebuilding(place, rebuilt)]
+            changes = [(place, old) for place, old in changes if not is_flag_of(place, rebuilt)]
         viewed = [each for each in written if type(each.value) in (Tensor, np.ndarray)]
         warn_of_parted_views((watch.places[0].name, watch.value) for watch in viewed)
         olds = {place.id: old for place, old in changes}

@@ -66,7 +66,7 @@ def replacement_error(module: nn.Module) -> ValueError:
     )
 
 
-def records_rebuilding(place: Place, rebuilt: Sequence[str]) -> bool:
+def is_flag_of(place: Place, rebuilt: Sequence[str]) -> bool:
     """Whether it is a flag of a layer that contains a new one."""
     prefix = place.name.removesuffix(place.key or "")
     return type(place.stored) in (bool, str) and any(path.startswith(prefix) for path in rebuilt)
