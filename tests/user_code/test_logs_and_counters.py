@@ -57,6 +57,31 @@ def test_an_evaluation_step_that_changes_a_clients_state_gets_a_warning(counts):
     assert any("An evaluation step changes 'count'" in str(each.message) for each in caught) == counts
 
 
+@pytest.mark.parametrize("update", ["assigns", "in place", None])
+def test_so_does_a_flag_of_a_pending_update_that_validation_applies_to_a_buffer(update):
+    class Centers(Net):
+        def __init__(self):
+            super().__init__()
+            self.is_pending = False
+            self.register_buffer("center", torch.zeros(1))
+
+        def validation_step(self, batch, batch_idx):
+            if self.is_pending and update == "assigns":
+                self.center = self.center + 1
+            elif self.is_pending and update:
+                self.center += 1
+            self.is_pending = False
+
+        def training_step(self, batch, batch_idx):
+            self.is_pending = True
+            return super().training_step(batch, batch_idx)
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(Centers(), ones(8), ones(4))
+    assert any("An evaluation step changes 'is_pending'" in str(each.message) for each in caught) == bool(update)
+
+
 def test_a_counter_in_the_extra_state_resumes_as_an_integer(tmp_path):
     class Saves(CountsSteps):
         def __init__(self):

@@ -19,7 +19,7 @@ from lightning_fed.federation.clients.callback_numbers import OUTSIDE, PREFIX
 from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.hook_values import HookValues
 from lightning_fed.federation.clients.placement import moved
-from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places, is_derived_weight
+from lightning_fed.federation.clients.places import CONTENTS, Place, buffer_marks, detached_places, is_derived_weight
 from lightning_fed.federation.clients.reset_numbers import ResetNumbers, warn_of_reset_counts
 from lightning_fed.federation.clients.results import Results
 from lightning_fed.federation.clients.shared_writes import SharedWrites
@@ -371,10 +371,12 @@ class CombinedValues:
         """Inside, the consensus model is evaluated, and what that writes reaches no client."""
         self.take_written()
         self._warn_of_copies()
+        flags = [name for name, value in self._shown.items() if type(value) is bool]  # each may guard a buffer's update
+        names, marks = [], {name: buffer_marks(self.places[name]) for name in flags}
         yield
-        names = []
         for name, _, now in self._written():
             is_state = self.places[name].is_registered or type(now) in (int, float, deque) or name in self._allocated
+            is_state |= name in marks and marks[name] != buffer_marks(self.places[name])
             is_derived = is_derived_weight(self.places[name].owner, self.places[name].key)
             names += [name.removesuffix(CONTENTS)] * (is_state and not is_derived and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, paths_in, refill
+from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, marks_of, paths_in, refill
 from lightning_fed.module_state.objects import Slots
 from lightning_fed.module_state.references import contents_of
 
@@ -92,6 +92,11 @@ class Place:
 def is_derived_weight(owner: object, key: str | None) -> bool:
     """Whether a hook computes this attribute from parameters, as in pruning and weight or spectral normalization."""
     return any(hasattr(owner, f"{key}_{suffix}") for suffix in ("orig", "g"))
+
+
+def buffer_marks(place: Place) -> list[tuple[int, ...]]:
+    """Numbers that differ once a buffer of the place's own layer has been replaced or written."""
+    return marks_of([*getattr(place.owner, "_buffers", {}).values()])
 
 
 def detached_places(places: Iterable[Place], hidden: Mapping[Any, Any]) -> list[str]:
