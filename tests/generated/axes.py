@@ -115,6 +115,7 @@ def draw(seed, number):
     longer = ["grows", "batch_size"] * (p.get("scheduler") != "one_cycle")  # which overruns in plain Lightning too
     p.maybe("curriculum", 0.6 * ("reload_dataloaders_every_n_epochs" in p), "shrinks", "labels", *longer)
     p.flags(proximal=0.5 * (p["strategy"] in ("dsgt", "dproxsgt", "cdproxsgt")))
+    p.flags(reports_training=0.5 * (p.get("save") == "validation"))  # an epoch's checkpoint holds no metric
     return dict(p)
 
 

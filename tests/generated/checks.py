@@ -91,7 +91,7 @@ FAIL_IF_SHARDED |= {"skips"}  # on one rank only, for which FSDP waits in vain, 
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
 CHANGED_BY = {
-    "validates_first": {"metric_per_loader"},  # whose states become inference tensors
+    "validates_first": {"metric_per_loader", "reports_training"},  # whose states become inference tensors
     "workers": {"augment", "stream", "sampler"},
     "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
     | {
@@ -391,6 +391,7 @@ class Trial(RankChecks):
         tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
         for name in ("val_norm", "val_averaged") if "averaging" in self.p else ():
             last.metrics.pop(name, None)  # logged after the callback has swapped the average out, as in Lightning
+        last.metrics.pop("val_label", None)  # of the training steps since the previous validation
         if merges_at_end(self.p) and whole.global_step == self.p.get("max_steps"):
             for name in [name for name in last.metrics if "/clients_" in name]:
                 del last.metrics[name]  # the final merge follows this validation, as the manual says

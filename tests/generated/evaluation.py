@@ -96,6 +96,23 @@ class LogsSteps(Observes):
         self.log("val_both", logits.square().mean(), on_step=True, on_epoch=True)
 
 
+class ReportsTraining:
+    """Validation reports and resets a metric of the steps since the last validation."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.of_steps = MeanMetric()
+
+    def regularized(self, loss, y):
+        self.of_steps.update(y.float())
+        return super().regularized(loss, y)
+
+    def on_validation_epoch_end(self):
+        super().on_validation_epoch_end()
+        self.log("val_label", self.of_steps.compute())
+        self.of_steps.reset()
+
+
 class SharesHooks:
     """Validation calls the hooks of other stages, with an argument that Lightning does not pass."""
 

@@ -10,7 +10,7 @@ from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from tests.generated import problem
 from tests.generated.axes import LORA
-from tests.generated.evaluation import EVALUATION, SharesHooks
+from tests.generated.evaluation import EVALUATION, ReportsTraining, SharesHooks
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS, ReplacesStateAtStart
 from tests.generated.methods import MANUAL, METHODS
@@ -23,7 +23,7 @@ from tests.generated.rewrites import MIXINS
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
 DRAWN = PARAMETER_GROUPS | RECIPES | PRACTICES | IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL
-DRAWN |= {"state_at_start": ReplacesStateAtStart}
+DRAWN |= {"state_at_start": ReplacesStateAtStart, "reports_training": ReportsTraining}
 Step = namedtuple("Step", "x y generator_state loss")
 
 

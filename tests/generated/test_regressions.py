@@ -563,6 +563,10 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "metric_per_loader": True, "second_validation_set": True},
     ),
+    "validation resets a training metric": (
+        "resume",
+        {"strategy": "fedavg", "reports_training": True, "save": "validation"},
+    ),
     "a hook writes before a second fit": ("rewritten", {"strategy": "fedavg", "draws": True, "rewrite": "second_fit"}),
     "evaluating clients before the fit": (
         "rewritten",
