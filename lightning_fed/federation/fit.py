@@ -90,7 +90,7 @@ class Fit:
         )
         local, is_private = self.joint_step.local, federation.is_private
         local.follow_changes = self._follow_changes
-        federation.bank.reshapes_buffers = not is_private  # no noise would protect a client's own
+        federation.bank.may_restructure = not is_private  # no noise would protect that change
         self.running.may_publish = not is_private
         self.patches.set(federation, "agree_on_rows", self.growing_rows.agree)
         self.patches.hide_from_copies(trainer.precision_plugin)

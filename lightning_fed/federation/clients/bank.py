@@ -60,7 +60,7 @@ class ClientBank:
         stored_consensus: :attr:`consensus` without recent writes into misaligned parameters, for other threads.
         unit_vectors: in float buffers, whose mean over clients is to be made one again.
         unfrozen: the parameters that were added to the rows during the run.
-        reshapes_buffers: a step may give a buffer another shape, which makes it the client's own.
+        may_restructure: a step may rebuild a layer, or give a buffer another shape, which makes it the client's own.
         bound: the client that the module's tensors are views of, or None for the consensus model.
         training: what clients need beside their rows to go on training: optimizer states, gradients, loss scales.
     """
@@ -96,7 +96,7 @@ class ClientBank:
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []
         self.frozen_after_fit: list[str] | None = None
-        self.reshapes_buffers = False
+        self.may_restructure = False
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
         trainable = trainable_parameters(module, with_frozen)
         parameters = {name: parameter for name, parameter in trainable.items() if id(parameter) not in self._of_probes}
@@ -457,7 +457,7 @@ class ClientBank:
         for buffers in self._module_buffers:
             may_resize = self.bound is None and self.buffers.bound.dim() == 1
             is_own = self.own.has_turn or (self.bound is not None and len(self.clients) == 1 and self.own.keeps)
-            kept, is_resized = buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and is_own)
+            kept, is_resized = buffers.absorb(self.own.places, may_resize, self.may_restructure and is_own)
             for place, old in kept:
                 self.own.add_place(place, old, {self.bound or 0: place.get()})
             self.own.detector.is_stale |= is_resized  # the search for per-client state has yet to find it

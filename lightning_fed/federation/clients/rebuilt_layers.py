@@ -49,7 +49,8 @@ def check_rebuilt(module: Any, parts: Sequence[nn.Module], earlier: Container[in
         ValueError: if a layer is gone, or if one client's data would change the layers of others without noise.
     """
     federation, present = module.trainer.strategy.federation, {*map(id, module.modules())}
-    if (rebuilt and federation.is_private) or any(id(part) in earlier and id(part) not in present for part in parts):
+    is_removed = any(id(part) in earlier and id(part) not in present for part in parts)
+    if is_removed or (rebuilt and not federation.bank.may_restructure):
         raise replacement_error(module)
     if rebuilt and federation.num_clients > 1:
         warnings.warn(
