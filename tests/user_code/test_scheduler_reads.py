@@ -81,6 +81,17 @@ def test_a_step_within_the_first_clients_turn_warns(name):
     assert reads(HasHook(name=name), two_clients(), FedAvgStrategy())[1] == (name == "level")
 
 
+def test_a_dictionary_that_the_scheduler_keeps_goes_on_changing():
+    kept = []
+
+    class Keeps(Logs):
+        def lr_scheduler_step(self, scheduler, metric):
+            kept.append(self.trainer.callback_metrics)
+            self.record(float(kept[0]["level"]))
+
+    assert reads(Keeps(), two_clients(), FedAvgStrategy()) == ([2, 4, 6] * 2, False)
+
+
 def warns_on_rank(name):
     return reads(Logs(name=name), two_clients(), FedAvgStrategy(), devices=2)[1]
 

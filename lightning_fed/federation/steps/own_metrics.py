@@ -42,7 +42,8 @@ class OwnMetrics:
             elif kind == "progress_bar_metrics" and entry.prog_bar:
                 own[on_step] = convert_tensors_to_scalars(value)
         shown = ClientMetrics(metrics, own, logs.read_from_others) if logs.is_in_turn else metrics
-        return shown if logs.read_by_schedulers is None else ClientMetrics(shown, {}, logs.read_by_schedulers)
+        read = None if logs.is_alone and not logs.is_in_turn else logs.read_by_schedulers  # these means are complete
+        return shown if read is None else ClientMetrics(shown, {}, read)
 
 
 class ClientMetrics(dict[str, Any]):
