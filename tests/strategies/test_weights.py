@@ -5,17 +5,19 @@ Symbols as in the papers; N clients, S the cohort, K local steps, n samples, p s
 
 from __future__ import annotations
 
+import warnings
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import Classifier, clients, loaders, samples, silent_trainer
 from server_equations import rows
 from single_fit import check_fit
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import IDA, FedAU, FedAvgStrategy, FedCE, FedDisco, FedNova
+from lightning_fed.data import ClientLoaders
 from lightning_fed.strategies.weights.fedce import cosines_with_others
 from lightning_fed.testing import Problem
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, SIZES, heterogeneous_data
@@ -209,3 +211,18 @@ def test_fedce_leaves_a_client_out_of_the_mean_and_not_of_the_server_optimizers_
         return strategy.client_weights.history[3]
 
     np.testing.assert_allclose(losses(server_optimizer=lambda x: torch.optim.SGD(x, lr=3.0)), losses(), rtol=1e-5)
+
+
+def test_feddisco_warns_if_a_fit_resumes_with_other_labels(tmp_path) -> None:
+    def fit(labels, epochs, **resume):
+        data = [DataLoader(TensorDataset(samples(8).tensors[0], each), 4) for each in (torch.arange(8) % 2, labels)]
+        trainer = silent_trainer(FedAvgStrategy(weighting=FedDisco()), max_epochs=epochs)
+        trainer.fit(Classifier(), ClientLoaders(data), **resume)
+        return trainer
+
+    fit(torch.arange(8) // 6, 1).save_checkpoint(path := tmp_path / "saved.ckpt")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "FedDisco keeps")
+        fit(torch.arange(8) // 6, 2, ckpt_path=path)
+    with pytest.warns(UserWarning, match="FedDisco keeps the checkpoint's label counts"):
+        fit(torch.arange(8) // 7, 2, ckpt_path=path)

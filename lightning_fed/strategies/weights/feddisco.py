@@ -7,6 +7,7 @@ from typing import Any, Literal, cast
 import numpy as np
 import torch
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -43,9 +44,15 @@ class FedDisco(ClientWeights):
         if self._shards is not federation.shards:
             trainer: Any = federation.bank.module.trainer
             reloads = (every := trainer.reload_dataloaders_every_n_epochs) and trainer.current_epoch // every
-            # A later pass of a loader may yield other samples than the one that was counted.
+            counts = self._count(federation)
             if not (self._is_resumed and federation.sources is not None and reloads == self._reloads):
-                self._counts = self._count(federation)
+                self._counts = counts
+            elif not np.array_equal(counts, self._counts):
+                rank_zero_warn(
+                    "FedDisco keeps the checkpoint's label counts, although the clients' loaders now yield others. "
+                    "That is right if a loader draws other samples in each pass. If you have changed the labels, load "
+                    "only the weights with `load_from_checkpoint`."
+                )
             self._shards, self._reloads, self._is_resumed = federation.shards, reloads, False
 
     def _count(self, federation: Federation) -> np.ndarray:
