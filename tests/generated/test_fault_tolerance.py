@@ -18,6 +18,7 @@ from tests.generated.fits import fit
 
 pytestmark = pytest.mark.integration
 
+MISSED_FREEZE = {"unequal": 73, "drop_last": True, "freezes_in_step": True}
 MODEST = {"strategy": "modest"}
 PROGRAMS = {
     "MoDeST's schedule and weight average": MODEST | {"scheduler": "one_cycle", "averaging": "ema"},
@@ -49,7 +50,8 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
     ("program", "words"),
     [
         ({"unequal": 80, "decays_in_step": True}, "ranks differ in the learning rate"),
-        ({"unequal": 73, "drop_last": True, "freezes_in_step": True}, "ranks differ in which layers"),
+        (MISSED_FREEZE, "ranks differ in when 'net.norm"),
+        (MISSED_FREEZE | {"max_epochs": 1, "rounds_per_epoch": 2}, "ranks differ in when 'net.norm"),
         ({"strategy": "gossip", "writes_vector": True}, "ranks differ in a hook's change"),
         ({"unequal": 60, "decays_in_update": True, "skewed": True}, "ranks differ in 'weight_decay'"),
         ({"strategy": "gossip", "renorms": True, "restores_best": True, "gossip_steps": 8}, "differ in a hook's"),

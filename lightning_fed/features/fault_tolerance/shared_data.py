@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import warnings
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
 from math import inf, isclose
 from typing import Any, cast
-from zlib import crc32
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
@@ -26,7 +25,6 @@ from lightning_fed.federation.steps.idle_ranks import numbers_in
 from lightning_fed.federation.steps.local_step import LocalStep
 
 CHANGE = "a hook's change of "
-CHECKSUMS = 2**16  # so few that neighbors differ by more than the tolerance of a comparison
 
 
 class SharedData(FaultTolerance):
@@ -36,6 +34,7 @@ class SharedData(FaultTolerance):
         super().setup(trainer, patches)
         self._trainer, self._saved_step = trainer, 0
         self._common: dict[str, float] = {}
+        self._rounds, self._unset = 0, Counter[str]()  # in this epoch, and how many began without each layer's flag
         self._earlier = deque[EpochReport](maxlen=2)  # this rank's, for others' reports that come late
         LeadersMetrics(trainer, patches)
         for callback in saving_callbacks(trainer):
@@ -99,8 +98,14 @@ class SharedData(FaultTolerance):
                 settings = {key: value for key, value in group.items() if type(value) in (int, float) and key != "lr"}
                 self._common |= {f"{key!r} of group {number}": value for key, value in settings.items()}
             self._common["global_step"] = self._trainer.global_step
-            flags = bytes(map(bool, self._local.flags.read()))  # an idle rank misses what others' steps change
-            self._common["which layers are frozen or in evaluation mode"] = crc32(flags) % CHECKSUMS
+        if self.federation.position.joint_batch.index == 0:  # an idle rank misses what others' steps change
+            self._rounds += 1
+            self._unset.update(self._local.flags.unset())
+
+    def _take_flags(self) -> dict[str, float]:
+        """As shares of the rounds, since a rank may leave out some."""
+        rounds, unset, self._rounds, self._unset = self._rounds, self._unset, 0, Counter()
+        return {f"when {name!r} is frozen or in evaluation mode": count / rounds for name, count in unset.items()}
 
     def end_epoch(self, trainer: Trainer) -> None:
         super().end_epoch(trainer)
@@ -133,7 +138,7 @@ class SharedData(FaultTolerance):
 
     def _gather(self, logs: Logs) -> list[Logs]:
         changes = {f"{CHANGE}{name!r}": norm for name, norm in self._consensus.take_changes().items()}
-        changes |= self._first_rates()
+        changes |= self._first_rates() | self._take_flags()
         exchange, common, self._common = self._exchange, self._common and self._common | changes, {}
         mine = EpochReport(self._trainer.current_epoch, logs, {} if exchange.peers.has_returned else common)
         reports = exchange.peers.reports.gather(mine, exchange.synchronous_ranks())
