@@ -576,6 +576,10 @@ PROGRAMS = {
         )
         for options in ({}, {"datamodule": True, "reload_dataloaders_every_n_epochs": 2, "max_epochs": 5})
     },
+    "a client was saved by another rank than its home": (
+        "resumed_ranks",
+        {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "save": "step", "save_at": 5, "replaces_loss": True},
+    ),
     "a fraction of data that has shrunk": (
         "resume",
         {"strategy": "fedavg", "drop_last": True, "datamodule": True, "reload_dataloaders_every_n_epochs": 1}

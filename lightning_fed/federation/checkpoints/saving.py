@@ -332,6 +332,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "tied": further_names(bank.module),
         "blocks": blocks_of(federation, disk.hosts),
         **({"hosts": federation.layout.num_hosts} if disk.is_part else {}),
+        **({"balances_cohorts": True} if federation.exchange.balances_cohorts else {}),
     }
 
 

@@ -256,7 +256,9 @@ class ClientSetup:
         from lightning_fed.federation.checkpoints.restoring import restore_clients
 
         self._saved_columns = saved.columns()
-        strategy._begin(strategy._connected_module)
+        strategy._begin(module := strategy._connected_module)
+        if saved.header.get("balances_cohorts"):  # whatever attributes the module has gained since
+            self.federation.exchange.balances_cohorts = not has_client_state(self.federation, module)
         restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
 
     def create_clients(self, module: LightningModule) -> None:
@@ -279,7 +281,7 @@ class ClientSetup:
             **(self._saved_columns or {}),
         )
         federation.start_over(bank)
-        exchange.balances_cohorts = not has_client_state(federation, module)
+        exchange.balances_cohorts = not (has_client_state(federation, module) or bank.own.may_change)
         exchange.hold(np.arange(federation.num_clients if algorithm.keeps_rows else 0))
         bank.hold(exchange.present.tolist())
         for extension in federation.extensions:
@@ -309,7 +311,7 @@ def has_client_state(federation: Federation, module: LightningModule) -> bool:
     ):
         return True
     has_state = algorithm.keeps_rows or bool(declared(algorithm, "own")) or bool(bank.counters.width)
-    return has_state or bank.own.may_change or federation.sources is not None
+    return has_state or federation.sources is not None
 
 
 def grad_flags(module: LightningModule) -> dict[str, bool]:
