@@ -30,10 +30,6 @@ class LayerFlags:
     def read(self) -> list[bool]:
         return [getattr(owner, name) for owner, name in self._places.values()]
 
-    def unset(self) -> list[str]:
-        """The names of frozen parameters, and of layers in evaluation mode."""
-        return [name for name, flag in zip(self._places, self.read()) if not flag]
-
     def write(self, flags: list[bool]) -> None:
         self._in_steps = {}
         for place, flag in zip(self._places.values(), flags):

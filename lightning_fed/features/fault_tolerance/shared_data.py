@@ -100,7 +100,8 @@ class SharedData(FaultTolerance):
             self._common["global_step"] = self._trainer.global_step
         if self.federation.position.joint_batch.index == 0:  # an idle rank misses what others' steps change
             self._rounds += 1
-            self._unset.update(self._local.flags.unset())
+            self._unset.update(name for name, each in self._local.module.named_modules() if not each.training)
+            self._unset.update(name for name, each in self._local.module.named_parameters() if not each.requires_grad)
 
     def _take_flags(self) -> dict[str, float]:
         """As shares of the rounds, since a rank may leave out some."""

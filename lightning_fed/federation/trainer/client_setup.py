@@ -305,13 +305,9 @@ class ClientSetup:
 def has_client_state(federation: Federation, module: LightningModule) -> bool:
     """Whether a client keeps anything between rounds; otherwise any rank can train it."""
     algorithm, bank = federation.algorithm, federation.bank
-    if (
-        federation.policy.optimizer_state == "keep"
-        or getattr(module.trainer.precision_plugin, "scaler", None) is not None
-    ):
-        return True
+    has_scaler = getattr(module.trainer.precision_plugin, "scaler", None) is not None
     has_state = algorithm.keeps_rows or bool(declared(algorithm, "own")) or bool(bank.counters.width)
-    return has_state or federation.sources is not None
+    return has_state or has_scaler or federation.policy.optimizer_state == "keep" or federation.sources is not None
 
 
 def grad_flags(module: LightningModule) -> dict[str, bool]:
