@@ -11,6 +11,7 @@ from typing import Any
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.trainer.loader_settings import LoaderSettings
 from lightning_fed.step_watchers.hook_results import attribute_numbers
 
 
@@ -20,6 +21,9 @@ class EndHookValues:
     def __init__(self, fit: Fit, trainer: Trainer, watches_steps: bool) -> None:
         self._fit, self._module, loop = fit, trainer.lightning_module, trainer.fit_loop
         self._resumed, fit.running.of_end_hooks = fit.running.of_end_hooks, {}
+        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        is_method = loop._data_source.is_module()
+        self._loader = LoaderSettings(fit, trainer, self._resumed) if reloads and is_method else None
         self._at_start = self._numbers()
         self._initial, self._written = self._at_start | self._resumed, {*self._resumed}
         self._before: dict[str, float] = {}  # while such hooks run
@@ -60,6 +64,8 @@ class EndHookValues:
 
     def _dump(self, dump: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._compare()  # one of the hooks may be saving
+        if self._loader is not None:
+            self._fit.running.of_end_hooks |= self._loader.changed()
         return dump(*args, **kwargs)
 
     def _end_first_step(self, end_batch: Callable[[], None]) -> None:
