@@ -90,6 +90,35 @@ def test_a_number_that_no_checkpoint_holds_gets_a_warning(hook, change, is_lost,
     assert sum("starts from its initial value" in str(each.message) for each in caught) == 2 * is_lost
 
 
+class Settings:
+    def __init__(self, value):
+        self.value = value
+
+
+class Data(Settings, torch.utils.data.Dataset):
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return torch.ones(())
+
+
+@pytest.mark.parametrize("is_set_again", [False, True])
+@pytest.mark.parametrize(("old", "new"), [(9.0, 0.5), (False, True), ("warm-up", "main"), (None, 0.5)])
+@pytest.mark.parametrize("owner", ["module", "helper", "dataset"])
+def test_other_kinds_of_settings_get_it_too(owner, old, new, is_set_again, tmp_path, recwarn):
+    for epochs, path in ((1, None), (2, tmp_path / "1.ckpt")):
+        module, data = Counting(), Data(old)
+        module.value, module.helper = old, Settings(old)
+        target = {"module": module, "helper": module.helper, "dataset": data}[owner]
+        hooks = {"on_train_epoch_end": lambda *_, target=target: setattr(target, "value", new)}
+        hooks |= {"on_train_epoch_start": hooks["on_train_epoch_end"]} if path and is_set_again else {}
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs, callbacks=[LambdaCallback(**hooks)])
+        trainer.fit(module, torch.utils.data.DataLoader(data), ckpt_path=path)
+        trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+    assert sum("value'], or a reload" in str(each.message) for each in recwarn) == (not is_set_again)
+
+
 @pytest.mark.parametrize("epochs", [1, 2])
 @pytest.mark.parametrize(
     ("update", "is_lost"),
