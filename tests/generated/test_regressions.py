@@ -925,6 +925,7 @@ PROGRAMS = {
         "resume",
         {"strategy": "fedetf", "val_check_interval": 5, "check_val_every_n_epoch": None, "save": "shorter_fit"},
     ),
+    "FedIns resumes without a layer that a hook has removed": ("resume", {"strategy": "fedins", "swaps_layers": True}),
     "HeteroFL resumes with a layer that a hook has added": ("resume", {"strategy": "heterofl", "swaps_layers": True}),
     "a frozen scalar beside a large base": ("alone", {"strategy": "fedavg", "large_base": True, "multiplier": True}),
     "start hooks see the epoch whose end follows": (

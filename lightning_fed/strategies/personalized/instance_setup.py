@@ -43,12 +43,14 @@ class PoolSettings:
             check_names(layers=pattern)
         self.pool_size, self.top_k, self.head = pool_size, top_k, head
 
-    def add_to(self, module: nn.Module, seed: int, stored_head: str | None = None) -> InstancePool:
+    def add_to(
+        self, module: nn.Module, seed: int, stored_head: str | None = None, *, stored: Mapping[str, int] | None = None
+    ) -> InstancePool:
         """The module's pool, which is created unless an earlier fit or a checkpoint has given it one."""
         if (pool := pool_of(module)) is None:
             head = self.head if stored_head is None else Head(glob.escape(stored_head))
             head.find(module, needs_body=False, kind="linear")
-            layers = adaptable_layers(module, head.linear, self.layers)
+            layers = adaptable_layers(module, head.linear, self.layers) if stored is None else stored
             path = next(name for name, layer in module.named_modules() if layer is head.linear)
             for copy in averaged_copies(module):
                 add_pool(copy, cast(nn.Linear, copy.get_submodule(path)), layers, self.pool_size, self.top_k, seed)
@@ -112,6 +114,13 @@ def adaptable_layers(module: nn.Module, head: nn.Module, patterns: Sequence[str]
     return [name for name in names if name in matched]
 
 
+def stored_widths(module: nn.Module, head_name: str, state: Mapping[str, Any]) -> dict[str, int]:
+    """By name, those of the layers that the pool in a state dict adapts. A hook may have removed some since."""
+    names, prefix = {entry_of(name): name for name, _ in module.named_modules()}, f"{head_name}.{POOL}.scales."
+    widths = {key.removeprefix(prefix): value.shape[1] for key, value in state.items() if key.startswith(prefix)}
+    return {names.get(entry, entry[1:]): width for entry, width in widths.items()}
+
+
 def pool_of(module: nn.Module) -> InstancePool | None:
     """The pool that a module has been given."""
     return next((each for each in module.modules() if isinstance(each, InstancePool)), None)
@@ -137,13 +146,16 @@ def without_copied_pools(state: dict[str, Any], module: nn.Module) -> dict[str, 
 
 
 def add_pool(
-    module: nn.Module, head: nn.Linear, layers: Sequence[str], size: int, top_k: int, seed: int = 0
+    module: nn.Module, head: nn.Linear, layers: Iterable[str], size: int, top_k: int, seed: int = 0
 ) -> InstancePool:
-    """Freeze a module, and give it a pool that all later calls use."""
-    channels = {name: found for name in layers if (found := channels_of(module.get_submodule(name)))}
+    """Freeze a module, and give it a pool that all later calls use. ``layers`` may be :func:`stored_widths`."""
+    stored = {**layers} if isinstance(layers, Mapping) else {}
+    if removed := stored.keys() - dict(module.named_modules()):
+        rank_zero_warn(f"The FedIns pool adapts {sorted(removed)[:5]}, but this module has no such layers.")
+    channels = {name: x for name in layers if name not in removed and (x := channels_of(module.get_submodule(name)))}
     module.requires_grad_(False)
     with torch.inference_mode(False):
-        pool = InstancePool(head, {name: width for name, (width, _) in channels.items()}, size, top_k, seed)
+        pool = InstancePool(head, stored | {name: width for name, (width, _) in channels.items()}, size, top_k, seed)
     head.add_module(POOL, pool)
     pool.hooks = InstanceHooks(module, head, pool, {name: dim for name, (_, dim) in channels.items()})
     return pool
@@ -175,7 +187,7 @@ def load_fedins[AnyModule: nn.Module](module: AnyModule, checkpoint: str | Path)
 def add_stored_pool(module: nn.Module, head_name: str, state: Mapping[str, Any]) -> None:
     """Give a module a pool into which that of a state dict can be loaded."""
     head, prefix = module.get_submodule(head_name), f"{head_name}.{POOL}"
-    layers = [name for name, _ in module.named_modules() if f"{prefix}.scales.{entry_of(name)}" in state]
+    layers = stored_widths(module, head_name, state)
     assert isinstance(head, nn.Linear)
     add_pool(module, head, layers, len(state[f"{prefix}.keys"]), int(state[f"{prefix}.saved_top_k"]))
 

@@ -16,6 +16,7 @@ from lightning_fed.strategies.personalized.instance_setup import (
     hide_copied_pools,
     packed_pool,
     pooled_head,
+    stored_widths,
     unpack_pool,
     without_copied_pools,
 )
@@ -60,7 +61,8 @@ class KeepingPool(PersonalizedStrategy):
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         if (module := self.lightning_module) is not None and (head := pooled_head(checkpoint["state_dict"])):
-            self.pool_settings.add_to(module, derive_seed(Stream.MODEL, self.seed), head)
+            widths = stored_widths(module, head, checkpoint["state_dict"])
+            self.pool_settings.add_to(module, derive_seed(Stream.MODEL, self.seed), head, stored=widths)
             if (
                 isinstance(checkpoint, dict) and (key := "current_model_state") in checkpoint
             ):  # WeightAveraging loads it
