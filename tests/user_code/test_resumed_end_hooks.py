@@ -65,6 +65,28 @@ def test_it_sees_the_mean_over_all_ranks(hook, tmp_path):
     assert resumed == [whole] * 2
 
 
+def weights_of_cohorts(folder):
+    def replace_loss(trainer, module):
+        module.loss = torch.nn.CrossEntropyLoss(module.loss.weight + 1)
+
+    found = []
+    for path in (None, folder / "epoch=3.ckpt"):
+        module, saving = Counting(), ModelCheckpoint(folder, "{epoch}", save_top_k=0 if path else -1)
+        module.loss = torch.nn.CrossEntropyLoss(torch.ones(2))
+        options = {"callbacks": [LambdaCallback(on_train_epoch_end=replace_loss), saving], "enable_checkpointing": True}
+        strategy = FedAvgStrategy(num_clients=5, cohort_size=2, seed=0)
+        trainer = silent_trainer(strategy, devices=2, max_epochs=8, **options)
+        trainer.fit(module, torch.utils.data.DataLoader(torch.arange(10.0)), ckpt_path=path)
+        found.append(module.weight.item())
+    return found
+
+
+@pytest.mark.integration
+def test_clients_that_have_moved_between_ranks_resume_with_their_values(tmp_path):
+    whole, resumed = run_ranks(2, weights_of_cohorts, tmp_path)[0]
+    assert resumed == whole
+
+
 def anneal(trainer, module):
     module.factors["loss"] /= 2
 
