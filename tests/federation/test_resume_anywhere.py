@@ -36,7 +36,7 @@ from lightning_fed import (
 )
 from lightning_fed.callbacks import FederationMonitor, Grokfast, SharpnessAware
 from lightning_fed.compression import LowRank, RandK, TopK
-from lightning_fed.federation.checkpoints.saved_metrics import add_state
+from lightning_fed.federation.checkpoints.resumed_metrics import add_state
 from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
 
 pytestmark = ignore_checkpoint_notices

@@ -8,11 +8,11 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
+from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.checkpoints.saved_metrics import HELD, add_state, named_metrics, state_of
+from lightning_fed.federation.checkpoints.saved_metrics import named_metrics, state_of
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
-from lightning_fed.federation.rounds.metric_states import COUNTS, has_states
+from lightning_fed.federation.rounds.metric_states import COUNTS
 
 PERSISTENT = "persistent metrics"
 
@@ -141,16 +141,10 @@ class RunningValues:
         is_late = not self._of_interrupted_run
         while self._of_interrupted_run:
             self._add(self._of_interrupted_run.pop(0))
-        metrics = dict(named_metrics(self.module) if self._waiting else ())
-        restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
-        for name, state in self._waiting:
-            if name in metrics and not has_states(metrics[name]):
-                rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Use add_state in it.")
-            elif name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
-                rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
-            elif name in metrics and (is_late or name not in restored):
-                add_state(metrics[name], state)
-        self._waiting = [(name, state) for name, state in self._waiting if name not in metrics]
+        if self._waiting:
+            from lightning_fed.federation.checkpoints.resumed_metrics import add_states
+
+            self._waiting = add_states(self.module, self._waiting, is_late)
 
     def _add(self, values: dict[str, Any]) -> None:
         from lightning_fed.federation.checkpoints.resumed_trackers import extend_trackers

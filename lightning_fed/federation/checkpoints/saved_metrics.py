@@ -8,7 +8,6 @@ from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 
 from lightning_fed.federation.clients.held_values import held_parts
-from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.clients.values import atoms_of
 from lightning_fed.federation.rounds.metric_states import counts_of
 from lightning_fed.module_state.objects import walk
@@ -31,15 +30,3 @@ def has_only_tensors(part: Any) -> bool:
 
 def state_of(metric: Metric) -> dict[str, Any]:
     return metric._copy_state_dict() | counts_of(metric)
-
-
-def add_state(metric: Metric, state: dict[str, Any]) -> None:
-    """Take what another object of the class has accumulated into account, before what this one has."""
-    count = state["_update_count"]
-    theirs = {name: moved(state[name], metric.device) for name in metric._defaults}
-    if metric._update_count:
-        metric._update_count += count
-        metric._reduce_states(theirs)
-    else:
-        metric.__dict__.update(theirs | {name: state.get(name, 0) for name in counts_of(metric)})
-    metric._computed = None

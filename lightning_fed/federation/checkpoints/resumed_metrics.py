@@ -1,0 +1,41 @@
+"""Gives torchmetrics objects what they had accumulated in an interrupted epoch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+from torchmetrics import Metric
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
+from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.rounds.metric_states import counts_of, has_states
+
+States = list[tuple[str, dict[str, Any]]]  # by the metric's name
+
+
+def add_states(module: nn.Module, states: States, is_late: bool) -> States:
+    """Returns the states of metrics that do not exist yet. With ``is_late``, a step has run since the fit resumed."""
+    metrics = dict(named_metrics(module))
+    restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
+    for name, state in states:
+        if name in metrics and not has_states(metrics[name]):
+            rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Use add_state in it.")
+        elif name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
+            rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
+        elif name in metrics and (is_late or name not in restored):
+            add_state(metrics[name], state)
+    return [(name, state) for name, state in states if name not in metrics]
+
+
+def add_state(metric: Metric, state: dict[str, Any]) -> None:
+    """Take what another object of the class has accumulated into account, before what this one has."""
+    count = state["_update_count"]
+    theirs = {name: moved(state[name], metric.device) for name in metric._defaults}
+    if metric._update_count:
+        metric._update_count += count
+        metric._reduce_states(theirs)
+    else:
+        metric.__dict__.update(theirs | {name: state.get(name, 0) for name in counts_of(metric)})
+    metric._computed = None
