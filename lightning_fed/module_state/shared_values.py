@@ -304,16 +304,17 @@ def attributes(name: Name, owner: Any, skipped: Container[str] = ()) -> Found:
 
 def used_by(function: FunctionType) -> Found:
     """The closure, default arguments and attributes of a function, and the globals that its code names."""
-    yield from attributes(("the function attribute", function.__name__), function)
-    yield ("the function", function.__name__), vars(function).get("__wrapped__")
+    name = function.__qualname__.rpartition("<locals>.")[2]  # methods of different classes must differ in it
+    yield from attributes(("the function attribute", name), function)
+    yield ("the function", name), vars(function).get("__wrapped__")
     if not is_users(function.__globals__.get("__name__")):
         return
     code = function.__code__
     for variable, value in closure_of(function):
-        yield ("the closure variable", f"{function.__name__}.{variable}"), value
+        yield ("the closure variable", f"{name}.{variable}"), value
     positional = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ()))
     for argument, default in (*positional, *(function.__kwdefaults__ or {}).items()):
-        yield ("the default argument", f"{function.__name__}.{argument}"), default
+        yield ("the default argument", f"{name}.{argument}"), default
     names = list(dict.fromkeys(names_in(code)))
     for used in filter(function.__globals__.__contains__, names):
         value = function.__globals__[used]

@@ -76,7 +76,7 @@ def warnings_of(module, strategy=None, data=None):
         (Global, "the global RUNNING_MEAN"),
         (GlobalTensor, "the global STATISTICS['mean']"),
         (GlobalGenerator, "the global NOISE"),
-        (closure, "the closure variable shift.previous"),
+        (closure, "the closure variable Closure.shift.previous"),
         (ClassAttribute, "the class attribute ClassAttribute.calls"),
         (lambda: Iterates(itertools.cycle([1, 2])), "the module's attribute Iterates.values"),
         (lambda: Iterates(itertools.count()), "the module's attribute Iterates.values"),
@@ -392,3 +392,35 @@ def test_no_warning_without_shared_state():
 def test_the_attribute_of_a_buffer_is_shared():
     (message,) = warnings_of(Holds(torch.nn.Buffer(torch.zeros(1)), lambda net, x: setattr(net.value, "latest", x)))
     assert "the attribute net.value.latest, " in message
+
+
+class Early:
+    def __init__(self, eps=1e-5):
+        self.eps = eps
+
+
+class Late:
+    def __init__(self, eps=1e-6):
+        self.eps = eps
+
+
+def make_late():
+    return create_late()
+
+
+def create_late():
+    return Late()
+
+
+class CreatesHelper(torch.nn.Module):
+    helper = None
+
+    def unused(self):
+        return Early()
+
+    def forward(self):
+        self.helper = self.helper or make_late()
+
+
+def test_methods_of_one_name_do_not_share_their_default_arguments():
+    assert not warnings_of(Holds([CreatesHelper()], lambda net, x: net.value[0]()))
