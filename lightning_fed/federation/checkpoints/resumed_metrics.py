@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
+import torch
 from torch import nn
 from torchmetrics import Metric
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
 from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.rounds.metric_states import counts_of, has_states
 
 States = list[tuple[str, dict[str, Any]]]  # by the metric's name
@@ -19,6 +22,7 @@ def add_states(module: nn.Module, states: States, is_late: bool) -> States:
     """Returns the states of metrics that do not exist yet. With ``is_late``, a step has run since the fit resumed."""
     metrics = dict(named_metrics(module))
     restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
+    shared = shared_states(metrics.values())
     for name, state in states:
         if name in metrics and not has_states(metrics[name]):
             rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Use add_state in it.")
@@ -26,7 +30,22 @@ def add_states(module: nn.Module, states: States, is_late: bool) -> States:
             rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
         elif name in metrics and (is_late or name not in restored):
             add_state(metrics[name], state)
+    for (first, key), *others in shared:
+        value = getattr(first, key)
+        for metric, other in others:
+            if equal(getattr(metric, other), value):
+                setattr(metric, other, value)
     return [(name, state) for name, state in states if name not in metrics]
+
+
+def shared_states(metrics: Iterable[Metric]) -> list[list[tuple[Metric, str]]]:
+    """The places of each tensor that several states have in common, as in a ``MetricCollection``'s compute group."""
+    places: dict[int, list[tuple[Metric, str]]] = {}
+    for metric in metrics:
+        for key, value in metric.metric_state.items():
+            if torch.is_tensor(value):
+                places.setdefault(id(value), []).append((metric, key))
+    return [each for each in places.values() if len(each) > 1]
 
 
 def add_state(metric: Metric, state: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Schedulers that Lightning does not restore completely: those in the module's attributes or in other schedulers."""
+"""Schedulers that Lightning restores incompletely: in the module's attributes, in other schedulers, or with layers."""
 
 from __future__ import annotations
 
@@ -27,6 +27,24 @@ def watch_unsaved_schedulers(module: LightningModule, patches: Patches) -> None:
 
     if unsaved:
         patches.wrap(module.trainer.fit_loop, "advance", run_epoch)
+
+
+def keep_layers_of_schedulers(module: LightningModule, patches: Patches) -> None:
+    """Loading a scheduler's state would replace the layers and parameters that it refers to by copies."""
+    own = {*map(id, (module.trainer, *module.modules(), *module.parameters()))}
+
+    def is_reference(value: Any) -> bool:
+        values = value if isinstance(value, (list, tuple)) else [getattr(value, "__self__", value)]
+        return bool(values) and own.issuperset(map(id, values))
+
+    def restore(load: Callable[[], None]) -> None:
+        stores = [getattr(config.scheduler, "__dict__", {}) for config in module.trainer.lr_scheduler_configs]
+        references = [{key: value for key, value in store.items() if is_reference(value)} for store in stores]
+        load()
+        for store, kept in zip(stores, references):
+            store.update(kept)
+
+    patches.wrap(module.trainer._checkpoint_connector, "restore_lr_schedulers", restore)
 
 
 def reconnect_schedulers(module: LightningModule) -> None:

@@ -312,7 +312,9 @@ class Checkpointing:
         if self.resume is not None:
             from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
             from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
+            from lightning_fed.federation.checkpoints.resumed_schedulers import keep_layers_of_schedulers
 
+            keep_layers_of_schedulers(trainer.lightning_module, self.fit.patches)
             restore_training(self.resume, self.federation.bank, keeps_states)
             self.fit.running.published = checkpoint[METRICS_KEY]
             self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
