@@ -80,7 +80,7 @@ def unless_warned(run, *words):
 
 def of_unequal_steps(p):
     """The warnings that one client's step has changed requires_grad, the rate or global_step for all."""
-    is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step"} & {*p}
+    is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step", "finetuning"} & {*p}
     counts_steps = ["on_train_batch_end reads global_step, which has advanced"] * ("updates_teacher" in p)
     return "Only some clients have frozen", *["Clients end a step"] * (not is_set_anew), *counts_steps
 

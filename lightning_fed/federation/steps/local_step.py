@@ -148,8 +148,8 @@ class LocalStep:
         if len(changes) > 1:
             warnings.warn(
                 "Clients end a step with different learning rates, but all clients of a rank begin the next "
-                "step with the last one's. If a step reads, scales or keeps that rate, store it in an attribute of the "
-                "module, and assign it at the start of every step.",
+                "step with the last one's. If a step or a hook reads, scales or keeps that rate, store it in an "
+                "attribute of the module, and assign it at the start of every step.",
                 stacklevel=1,
             )
 
