@@ -885,6 +885,7 @@ PROGRAMS = {
             ("resumed_sites", "a curriculum and privacy", SHRINKING_DATA | {"privacy": "fixed"}),
         ]
     },
+    "a client's own rate in the proximal step": ("moved", {"strategy": "dproxsgt", "rate_by_loss": 1, "proximal": 1}),
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),
     "the same under pairwise gossip": ("runs", {"strategy": "ad-psgd", "causal_mask": True}),

@@ -19,6 +19,7 @@ class AppliedRates:
 
     def __init__(self, saved: dict[int, list[list[float]]] | None = None) -> None:
         self._steps: dict[int, list[list[Any]]] = dict(saved or {})
+        self.of_clients: dict[int, np.ndarray] = {}  # by group, if clients step together and code may set their rates
 
     def record(self, step: int, optimizers: Sequence[Optimizer], only: Optimizer | None = None) -> None:
         """Note the current rates for a step; ``only`` updates those of one optimizer, which is about to step."""

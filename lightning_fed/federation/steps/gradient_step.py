@@ -6,7 +6,7 @@ Shapes: C = clients on this rank, P = trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 
 import torch
 from torch import Tensor
@@ -133,12 +133,20 @@ class GradientStep:
                 if may_draw:  # as SGLD does; copies of one model need the same noise
                     key = self.federation.seed, self.federation.round, 0 if self.bank.one_model else client
                     seed_generators(derive_seed(Stream.UPDATE, *key), self.bank.placement.compute)
-                with torch.enable_grad():
+                with torch.enable_grad(), self._noting_rates(client) if rates or has_hooks else nullcontext():
                     lightning(lambda: loss)
                 if shows_gradients:
                     gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
                     self.applied[client] = [*zip(self.bank.parameters, gradients)]
                 self.bank.training.clear_gradients()
+
+    @contextmanager
+    def _noting_rates(self, client: int) -> Iterator[None]:
+        """Around a client's update, whose hooks record the rates again."""
+        position, optimizers = self.federation.position, self.bank.training.optimizers
+        position.applied_rates.record(position.joint_batch.index // self.federation.sampler.work.accumulate, optimizers)
+        yield
+        position.applied_rates.of_clients[client] = position.applied_rates.table(optimizers)[-1]
 
     def _warn_of_decay(self, unused: set[Tensor]) -> None:
         groups = (group for optimizer in self.bank.training.optimizers for group in optimizer.param_groups)

@@ -9,6 +9,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any, ClassVar, Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -148,14 +149,20 @@ class TrackingStrategy(GossipStrategy):
         """prox with the rate of each parameter's step, on the rows after that step."""
         if self.proximal is None:
             return
+        common, own = mean_rates(self.federation, self.cohort), self.federation.position.applied_rates.of_clients
+        if all((rates == common).all() for rates in own.values()):
+            return self._apply_with_rates(self.proximal, rows, common)
+        for client, rates in own.items():
+            self._apply_with_rates(self.proximal, rows.narrow(0, self.bank.slot(client), 1), rates)
+
+    def _apply_with_rates(self, proximal: ProximalOperator, rows: Tensor, of_groups: np.ndarray) -> None:
         groups = (group for optimizer in self.bank.training.optimizers for group in optimizer.param_groups)
-        applied = zip(groups, mean_rates(self.federation, self.cohort))
-        rates = {id(each): rate for group, rate in applied for each in group["params"] if each.requires_grad}
+        rates = {id(each): x for group, x in zip(groups, of_groups) for each in group["params"] if each.requires_grad}
         start = 0
         for parameter in self.bank.parameters:
             stop = start + parameter.numel()
             if id(parameter) in rates:
-                self.proximal.apply_(rows[:, start:stop], float(rates[id(parameter)]))
+                proximal.apply_(rows[:, start:stop], float(rates[id(parameter)]))
             start = stop
 
     def round_facts(self, round: int) -> RoundFacts:
