@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.logs import StepValues
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -44,8 +44,8 @@ class NoOutputs(dict[str, Any]):
 class IdleRanks:
     """Copies step counts, rates, the schedulers' numbers and the layers' flags from the rank with the largest client.
 
-    That happens at the end of a phase, and under manual optimization, where the module decides when ``global_step``
-    advances, after every step. These values may depend on data, so they leave no site.
+    That happens at the end of a phase, before a save, and under manual optimization, where the module decides when
+    ``global_step`` advances, after every step. These values may depend on data, so they leave no site.
     """
 
     def __init__(self, local: LocalStep) -> None:
@@ -64,9 +64,21 @@ class IdleRanks:
         SyncedLogs(module, self._federation.ranks, self._idle).install(hooks, patches)
         self._of_phase = patches.enter_context(Patches())
         patches.wrap_hook(module, START, self.begin_step)
+        patches.wrap(module.trainer._checkpoint_connector, "dump_checkpoint", self._dump)
         self._logs.install(patches)
         for optimization in (loop.automatic_optimization, loop.manual_optimization):
             patches.wrap(optimization, "run", self.with_outputs)
+
+    def _dump(self, dump: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.catch_up()
+        return dump(*args, **kwargs)
+
+    def catch_up(self) -> None:
+        """Before a save: it holds the first rank's values, which may be idle; a collective call."""
+        done, stops = self._federation.joint_index, self._stops
+        if done and stops and min(stops) <= done < self._end and min(stops) < max(stops):
+            with Patch(self, "_stops_later", False):  # a request to stop still waits
+                self._copy(done, [], False)
 
     def with_outputs(self, run: Callable[..., dict[str, Any]], *args: Any) -> dict[str, Any]:
         """Run a Trainer step. A rank that is idle in the fit's first one borrows the output tensors of another."""

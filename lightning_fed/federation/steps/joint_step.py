@@ -55,11 +55,11 @@ class JointStep:
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self._last_batches = LastBatches(self.local)
-        self._idle_ranks = None
+        self.idle_ranks = None
         if federation.ranks.site.world_size == federation.ranks.world_size > 1:
             from lightning_fed.federation.steps.idle_ranks import IdleRanks
 
-            self._idle_ranks = IdleRanks(self.local)
+            self.idle_ranks = IdleRanks(self.local)
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -73,8 +73,8 @@ class JointStep:
         if self.federation.num_clients > 1:
             self._last_batches.install(patches)
         loop = self._trainer.fit_loop.epoch_loop
-        if self._idle_ranks is not None:
-            self._idle_ranks.install(patches, self.hooks.callbacks)
+        if self.idle_ranks is not None:
+            self.idle_ranks.install(patches, self.hooks.callbacks)
         patches.wrap(loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
@@ -308,8 +308,8 @@ class JointStep:
         self.local.part = None
         self._last_batches.end_step(joint)
         self.hooks.end_step()
-        if self._idle_ranks is not None:
-            self._idle_ranks.follow(joint, self._manual_counters(), self.hooks.schedulers.is_pending)
+        if self.idle_ranks is not None:
+            self.idle_ranks.follow(joint, self._manual_counters(), self.hooks.schedulers.is_pending)
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
         self.federation.consensus.invalidate()
@@ -322,14 +322,14 @@ class JointStep:
     def end_batch(self) -> None:
         """Lightning has stepped the schedulers, and callbacks follow."""
         self.hooks.schedulers.end_batch()
-        if self._idle_ranks is not None:
-            self._idle_ranks.after_schedulers()
+        if self.idle_ranks is not None:
+            self.idle_ranks.after_schedulers()
         if self.federation.num_clients > 1:
             self.local.logs.warn_of_reads()
         with self.hooks.named("training_step"):  # callbacks may log the same names in this hook
             logged = self.local.logs.publish_step()
-        if self._idle_ranks is not None:
-            self._idle_ranks.share_logs(logged)
+        if self.idle_ranks is not None:
+            self.idle_ranks.share_logs(logged)
         self.local.flags.end_step()
 
     def _is_last_round(self, joint: JointBatch) -> bool:

@@ -101,6 +101,8 @@ class Checkpointing:
         def after_batch(on_advance_end: Callable[..., None], *args: Any) -> None:
             self._last_step = None
             if stops_within_epoch(trainer, self.federation, settings):
+                if fit.joint_step.idle_ranks is not None:
+                    fit.joint_step.idle_ranks.catch_up()
                 self._last_step = copy_last_step(
                     trainer, self.federation, fit.running, fit.between_steps.engine_at_work
                 )
