@@ -26,13 +26,13 @@ NO_MEANS = re.compile(r"(?<![a-z])(auroc|auprc|auc|f1|mcc|rmse|r2)(?![a-z0-9])",
 POOL = "To pool it, give the module a torchmetrics object whose states are sums, such as BinaryAUROC(thresholds=200)."
 
 
-def watch_compute(notice: Callable[[Metric], None]) -> Patch:
+def watch_compute(notice: Callable[[Metric], None], *, with_empty: bool = False) -> Patch:
     """Inside, ``notice`` is called before a metric computes the value of all its updates, and not that of one step."""
     sync = Metric.sync
 
     def watched(self: Metric, *args: Any, **kwargs: Any) -> None:
         is_whole = kwargs.get("should_sync", True) if self.sync_on_compute else self._should_unsync
-        if is_whole and self.update_called and self._defaults:
+        if is_whole and (with_empty or self.update_called) and self._defaults:
             notice(self)
         sync(self, *args, **kwargs)
 

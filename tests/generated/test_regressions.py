@@ -885,6 +885,10 @@ PROGRAMS = {
             ("resumed_sites", "a curriculum and privacy", SHRINKING_DATA | {"privacy": "fixed"}),
         ]
     },
+    "a site outside the cohort validates an empty training metric": (
+        "sites",
+        {"strategy": "fedavg", "cohort_size": 1, "reports_training": True},
+    ),
     "a client's own rate in the proximal step": ("moved", {"strategy": "dproxsgt", "rate_by_loss": 1, "proximal": 1}),
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),

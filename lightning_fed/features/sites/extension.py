@@ -50,7 +50,7 @@ class Sites(Extension):
         self._logs = SiteLogs(self.federation, module, "training")
         patches.enter_context(metrics_within(ranks.site))
         self._means = SiteMeanWarning(applies=len({*ranks.site_of}) > 1)
-        patches.enter_context(watch_compute(self._notice_metric))
+        patches.enter_context(watch_compute(self._notice_metric, with_empty=True))
         patches.wrap_hook(module, "on_train_epoch_end", self._end_training_epoch)
         if not trainer.predicting:
             SiteEvaluationLoop(self.federation, trainer, patches).install()
@@ -129,7 +129,9 @@ class Sites(Extension):
         trainer = self._logs.module.trainer
         is_evaluating = (trainer.evaluating or trainer.sanity_checking) and "evaluation" in vars(self._fit)
         logs = self._evaluation_logs if is_evaluating else self._logs
-        if not (metric.sync_on_compute and logs.pool.add(metric)):
+        if not (metric.update_called or logs.pool.keeps_earlier):  # only an epoch's hooks pool a site's empty sums
+            return
+        if not (metric.sync_on_compute and logs.pool.add(metric)) and metric.update_called:
             self._means.check_metric(metric)
 
     def _combine(self, logs: SiteLogs, contributes: bool = True) -> list[str]:

@@ -53,7 +53,7 @@ class MetricPool:
             self._repeats[path] += 1
         key = f"{path}{LABEL}{logged_as}" if logged_as else path
         self._states[key] = {name: getattr(metric, name).detach().cpu().clone() for name in metric._defaults}
-        if needs_pooling(metric):
+        if metric.update_called and needs_pooling(metric):
             self._unpooled.setdefault(path, type(metric).__name__)
         return True
 
