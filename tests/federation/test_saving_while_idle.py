@@ -4,7 +4,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, OnExceptionCheckpoint
 from ranks import run_ranks
 
 from lightning_fed import FedAvgStrategy
@@ -45,12 +45,26 @@ def fit(when, folder, path=None, max_steps=-1):
     return module.weight.item()
 
 
+def interrupt(trainer, *_):
+    if trainer.global_step == 3:
+        raise ArithmeticError
+
+
+def save_interrupted(when, folder):
+    callbacks = [LambdaCallback(on_train_batch_end=interrupt), OnExceptionCheckpoint(folder, "exception")]
+    trainer = silent_trainer(FedAvgStrategy(), devices=2, max_epochs=2, callbacks=callbacks, enable_checkpointing=True)
+    with pytest.raises(ArithmeticError):
+        trainer.fit(Decaying(when), ClientLoaders([torch.ones(1), torch.ones(4)], batch_size=1))
+    trainer.save_checkpoint(folder / "later.ckpt")
+
+
 def weights(folder):
     found = {}
     for when in ("step", "hook", "last", "freeze"):
         whole = fit(when, own := folder / when)
         fit(when, own, max_steps=2)
-        names = "step=1", "step=2", "step=3", "stopped"
+        save_interrupted(when, own)
+        names = "step=1", "step=2", "step=3", "stopped", "exception", "later"
         found |= {(when, name): fit(when, own, own / f"{name}.ckpt") - whole for name in names}
     return found
 

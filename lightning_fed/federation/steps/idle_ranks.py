@@ -64,14 +64,9 @@ class IdleRanks:
         SyncedLogs(module, self._federation.ranks, self._idle).install(hooks, patches)
         self._of_phase = patches.enter_context(Patches())
         patches.wrap_hook(module, START, self.begin_step)
-        patches.wrap(module.trainer._checkpoint_connector, "dump_checkpoint", self._dump)
         self._logs.install(patches)
         for optimization in (loop.automatic_optimization, loop.manual_optimization):
             patches.wrap(optimization, "run", self.with_outputs)
-
-    def _dump(self, dump: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self.catch_up()
-        return dump(*args, **kwargs)
 
     def catch_up(self) -> None:
         """Before a save: it holds the first rank's values, which may be idle; a collective call."""

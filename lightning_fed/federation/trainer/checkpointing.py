@@ -101,8 +101,7 @@ class Checkpointing:
         def after_batch(on_advance_end: Callable[..., None], *args: Any) -> None:
             self._last_step = None
             if stops_within_epoch(trainer, self.federation, settings):
-                if fit.joint_step.idle_ranks is not None:
-                    fit.joint_step.idle_ranks.catch_up()
+                self._update_idle_ranks()
                 self._last_step = copy_last_step(
                     trainer, self.federation, fit.running, fit.between_steps.engine_at_work
                 )
@@ -122,6 +121,10 @@ class Checkpointing:
         patches.callback(after_fit)
         patches.wrap(loop, "on_advance_end", after_batch)
 
+    def _update_idle_ranks(self) -> None:
+        if self.fit.has_joint_step and self.fit.joint_step.idle_ranks is not None:
+            self.fit.joint_step.idle_ranks.catch_up()
+
     def dump(self, dump: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Lightning makes a checkpoint. Its hooks find the model that it holds, also within a round."""
         with ExitStack() as stack, Patch(self, "_until_dumped", stack):
@@ -134,6 +137,8 @@ class Checkpointing:
         is_fitting = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         is_cast = is_after_fit and self._is_cast(module)
         if trainer is not None and federation.has_bank and (is_after_fit or is_fitting) and not is_cast:
+            if not is_after_fit:  # Lightning reads the optimizers next, also after an exception has undone the patches
+                self._update_idle_ranks()
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (this does not affect resuming)")
             with ExitStack() as stack:
