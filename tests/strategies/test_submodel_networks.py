@@ -332,3 +332,21 @@ def test_a_transposed_convolution_has_its_output_channels_second():
     strategy = HeteroFLStrategy(num_clients=N)
     fit(strategy, nn.Sequential(nn.ConvTranspose2d(2, 2, 1), nn.Flatten(), nn.Linear(32, CLASSES)))
     assert strategy.parameters_in(strategy.select(1).sent)["net.0.weight"].squeeze().tolist() == [[True, False]] * 2
+
+
+@pytest.mark.filterwarnings("ignore:`torch.nn.utils.weight_norm` is deprecated")
+@pytest.mark.parametrize("normalized", [nn.utils.weight_norm, nn.utils.parametrizations.weight_norm])
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        partial(FedP3Strategy, density=0.05, layers_per_client=2),
+        partial(DynamicReductionStrategy, densities=[0.05]),
+        partial(DynamicReductionStrategy, densities=[0.05], masks="rotating"),
+    ],
+)
+def test_pruning_leaves_every_normalized_row_a_direction(strategy, normalized):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Flatten(), nn.Linear(32, 8), normalized(nn.Linear(8, 8)), nn.Linear(8, CLASSES)).double()
+    data = ClientLoaders([TensorDataset(IMAGES[own], LABELS[own]) for own in SHARDS.reshape(N, -1)], batch_size=4)
+    silent_trainer(strategy(), max_epochs=2, precision="64-true").fit(Module(net), data)
+    assert net(IMAGES).isfinite().all()

@@ -10,7 +10,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.layer_search import forward_positions, in_order
 from lightning_fed.strategies.personalized.head import Head, Patterns
-from lightning_fed.strategies.submodels.sizes import bitmap_bytes, largest
+from lightning_fed.strategies.submodels.sizes import bitmap_bytes, keep_directions, largest
 from lightning_fed.strategies.submodels.submodel import Part, SubModelStrategy
 
 
@@ -78,4 +78,5 @@ class FedP3Strategy(SubModelStrategy):
             if name not in own and weight.dim() > 1 and self.density < 1:
                 received[name].copy_(largest(weight, self.density))
                 index_bytes += bitmap_bytes(weight)
+        keep_directions(received, self.parameters_in(self.x))
         return Part(pruned, whole.sent, whole.buffers, index_bytes)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.plan.randomness import Stream, permutation
-from lightning_fed.strategies.submodels.sizes import bitmap_bytes, fractions_of, kept, largest
+from lightning_fed.strategies.submodels.sizes import bitmap_bytes, fractions_of, keep_directions, kept, largest
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 
@@ -47,6 +47,7 @@ class DynamicReductionStrategy(MaskedStrategy):
                 index_bytes += bitmap_bytes(weight)
             else:
                 mask.copy_(self.window(client, index, weight.numel()).view(mask.shape))
+        keep_directions(self.parameters_in(part.sent), self.parameters_in(self.x))
         return replace(part, index_bytes=index_bytes)
 
     def window(self, client: int, index: int, size: int) -> Tensor:

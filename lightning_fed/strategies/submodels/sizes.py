@@ -1,7 +1,7 @@
 """The sizes of clients' sub-models, and pruning by magnitude."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -28,6 +28,16 @@ def largest(weight: Tensor, fraction: float) -> Tensor:
     order = weight.flatten().abs().argsort(descending=True, stable=True)
     mask = torch.zeros_like(order, dtype=torch.bool)
     return mask.index_fill_(0, order[: kept(fraction, len(order))], True).view(weight.shape)
+
+
+def keep_directions(masks: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
+    """Weight normalization divides each row by its norm, so a row that a mask leaves empty keeps its largest element."""
+    for name, mask in masks.items():
+        magnitude = weights.get(name[:-1] + ("0" if name.endswith(".original1") else "g"))
+        if magnitude is not None and name.endswith((".original1", "_v")):
+            dims = [dim for dim in range(mask.dim()) if not magnitude.dim() or magnitude.shape[dim] == 1]
+            sizes = weights[name].abs().to(mask.device)
+            mask |= (sizes == sizes.amax(dims, keepdim=True)) & ~mask.any(dims, keepdim=True)
 
 
 def bitmap_bytes(weight: Tensor) -> int:
