@@ -6,7 +6,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
 from ranks import run_ranks
 
 from lightning_fed import FedAvgStrategy
@@ -117,6 +117,10 @@ class Settings:
         self.value = value
 
 
+class Stateless(Settings, Callback):
+    pass
+
+
 class Data(Settings, torch.utils.data.Dataset):
     def __len__(self):
         return 4
@@ -126,16 +130,17 @@ class Data(Settings, torch.utils.data.Dataset):
 
 
 @pytest.mark.parametrize("is_set_again", [False, True])
-@pytest.mark.parametrize(("old", "new"), [(9.0, 0.5), (False, True), ("warm-up", "main"), (None, 0.5)])
-@pytest.mark.parametrize("owner", ["module", "helper", "dataset"])
+@pytest.mark.parametrize(("old", "new"), [(9.0, 0.5), (False, True), ("warm-up", "main"), (None, 0.5), ([8, 8], [9, 9])])
+@pytest.mark.parametrize("owner", ["module", "helper", "dataset", "callback"])
 def test_other_kinds_of_settings_get_it_too(owner, old, new, is_set_again, tmp_path, recwarn):
     for epochs, path in ((1, None), (2, tmp_path / "1.ckpt")):
-        module, data = Counting(), Data(old)
+        module, data, callback = Counting(), Data(old), Stateless(old)
         module.value, module.helper = old, Settings(old)
-        target = {"module": module, "helper": module.helper, "dataset": data}[owner]
+        target = {"module": module, "helper": module.helper, "dataset": data, "callback": callback}[owner]
         hooks = {"on_train_epoch_end": lambda *_, target=target: setattr(target, "value", new)}
         hooks |= {"on_train_epoch_start": hooks["on_train_epoch_end"]} if path and is_set_again else {}
-        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs, callbacks=[LambdaCallback(**hooks)])
+        callbacks = [LambdaCallback(**hooks), callback]
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs, callbacks=callbacks)
         trainer.fit(module, torch.utils.data.DataLoader(data), ckpt_path=path)
         trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
     assert sum("value'], or a reload" in str(each.message) for each in recwarn) == (not is_set_again)
@@ -167,3 +172,29 @@ def test_a_number_that_start_hooks_update_gets_a_warning(update, is_lost, epochs
     fit(epochs)
     assert (fit(4) != fit(4, tmp_path / f"{epochs}.ckpt")) == is_lost
     assert any("starts from its initial value" in str(each.message) for each in recwarn) == is_lost
+
+
+class Patience(Callback):
+    def __init__(self):
+        self.waited = 0
+
+    def on_train_epoch_end(self, trainer, module):
+        self.waited += 1
+
+
+class SavedPatience(Patience):
+    def state_dict(self):
+        return {"waited": self.waited}
+
+    def load_state_dict(self, state):
+        self.waited = state["waited"]
+
+
+@pytest.mark.parametrize("kind", [Patience, SavedPatience])
+def test_a_callback_gets_it_only_if_it_does_not_save_its_state(kind, tmp_path, recwarn):
+    for epochs, path in ((2, None), (3, tmp_path / "2.ckpt")):
+        trainer = silent_trainer(FedAvgStrategy(), max_epochs=epochs, callbacks=[callback := kind()])
+        trainer.fit(Counting(), ClientLoaders([torch.ones(1), torch.ones(4)], batch_size=1), ckpt_path=path)
+        trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+    has_warned = any("Patience.waited" in str(each.message) for each in recwarn)
+    assert has_warned == (callback.waited != 3) == (kind is Patience)

@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from zlib import crc32
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
-from lightning_fed.federation.clients.object_graph import place_in
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.trainer.loader_settings import LoaderSettings
-from lightning_fed.federation.trainer.start_hook_values import DATA_MODULE, DATASET, MODE, entries, stores_of
-from lightning_fed.step_watchers.hook_results import attribute_numbers
+from lightning_fed.federation.trainer.user_settings import settings_of
 
 
 class EndHookValues:
@@ -43,22 +40,7 @@ class EndHookValues:
     def _numbers(self) -> dict[str, float]:
         layers = () if self._module.trainer.evaluating else self._module.named_modules()
         modes = {f"{name}.training".lstrip("."): int(layer.training) for name, layer in layers}
-        return self._settings() | attribute_numbers(self._module, self._fit.federation.bank.own.places.values()) | modes
-
-    def _settings(self) -> dict[str, float]:
-        """The public scalars of the module, the data and their plain objects; a text or None as a checksum."""
-        of_clients, found = {place.id for place in self._fit.federation.bank.own.places.values()}, dict[str, float]()
-        for path, store in stores_of(self._module.trainer).items():
-            if path.split(".")[0].split()[0] not in ("module", DATASET, DATA_MODULE) or isinstance(store.owner, list):
-                continue
-            for key, value in () if (id(store.owner), None) in of_clients else entries(store):
-                if key != MODE and not str(key).startswith("_") and place_in(store, key).id not in of_clients:
-                    name = f"{path}.{key}".removeprefix("module.")
-                    if isinstance(value, (int, float)):
-                        found[name] = float(value) if isinstance(value, float) else int(value)
-                    elif isinstance(value, str | None):
-                        found[name] = crc32(repr(value).encode())
-        return found
+        return settings_of(self._fit, self._module.trainer) | modes
 
     def _run_hooks(self, run: Callable[[], Any]) -> Any:
         self._warn()
@@ -99,5 +81,5 @@ class EndHookValues:
             rank_zero_warn(
                 f"Hooks after a step, an epoch or a validation had changed {names[:5]}, or a reload of the data had. "
                 "As in plain Lightning, each starts from its initial value after resuming. If training or a metric "
-                "depends on it, use a buffer, or set it again in on_train_epoch_start."
+                "depends on it, use a buffer or the callback's state_dict, or set it again in on_train_epoch_start."
             )

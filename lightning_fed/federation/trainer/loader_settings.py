@@ -11,9 +11,10 @@ from zlib import crc32
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.trainer.start_hook_values import DATA_MODULE
+from lightning_fed.federation.trainer.user_settings import settings_of
 
 PREFIX = "train_dataloader: "
-PLAIN = bool, int, float, str
 
 
 class LoaderSettings:
@@ -26,7 +27,7 @@ class LoaderSettings:
     """
 
     def __init__(self, fit: Fit, trainer: Trainer, resumed: Mapping[str, float]) -> None:
-        self._fit, self._source = fit, trainer.fit_loop._data_source
+        self._fit, self._trainer, self._source = fit, trainer, trainer.fit_loop._data_source
         self._loaded = now = self._checksums()
         resumed = {name: initial for name, initial in resumed.items() if name.startswith(PREFIX)}
         self._initial = now | resumed
@@ -39,14 +40,13 @@ class LoaderSettings:
             )
 
     def _checksums(self) -> dict[str, float]:
-        owner = self._source.instance
-        of_clients = {place.id for place in self._fit.federation.bank.own.places.values()}
-        return {
-            f"{PREFIX}{name}": crc32(repr(value).encode())
-            for store in (vars(owner), getattr(owner, "hparams", {}))
-            for name, value in (store.items() if isinstance(store, Mapping) else ())
-            if name != "training" and str(name)[0] != "_" and (id(store), name) not in of_clients and is_plain(value)
-        }
+        prefix = f"{DATA_MODULE}." * (self._source.instance is not self._trainer.lightning_module)
+        of_owner = (
+            (name.removeprefix(prefix).removeprefix("_hparams."), number)
+            for name, number in settings_of(self._fit, self._trainer).items()
+            if name.startswith(prefix)
+        )
+        return {PREFIX + name: crc32(repr(x).encode()) for name, x in of_owner if name[0] != "_" and "." not in name}
 
     def _load(self, load: Callable[[], Any]) -> Any:
         loaders = load()
@@ -58,8 +58,3 @@ class LoaderSettings:
         states = self._loaded, self._checksums() if self._fit.running.epoch_is_over else {}
         names = {name for state in states for name, value in state.items() if value != self._initial.get(name, 0)}
         return {name: self._initial.get(name, 0) for name in sorted(names)}
-
-
-def is_plain(value: Any) -> bool:
-    is_short = type(value) in (tuple, list) and len(value) <= 4
-    return all(isinstance(each, PLAIN) for each in (value if is_short else [value]))
