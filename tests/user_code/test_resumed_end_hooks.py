@@ -130,7 +130,7 @@ class Data(Settings, torch.utils.data.Dataset):
 
 
 @pytest.mark.parametrize("is_set_again", [False, True])
-@pytest.mark.parametrize(("old", "new"), [(9.0, 0.5), (False, True), ("warm-up", "main"), (None, 0.5), ([8, 8], [9, 9])])
+@pytest.mark.parametrize(("old", "new"), [(9.0, 0.5), (False, True), ("early", "late"), (None, 0.5), ([8, 8], [9, 9])])
 @pytest.mark.parametrize("owner", ["module", "helper", "dataset", "callback"])
 def test_other_kinds_of_settings_get_it_too(owner, old, new, is_set_again, tmp_path, recwarn):
     for epochs, path in ((1, None), (2, tmp_path / "1.ckpt")):

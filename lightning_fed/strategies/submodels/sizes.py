@@ -31,7 +31,7 @@ def largest(weight: Tensor, fraction: float) -> Tensor:
 
 
 def keep_directions(masks: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
-    """Weight normalization divides each row by its norm, so a row that a mask leaves empty keeps its largest element."""
+    """Weight normalization divides each row by its norm, so a row that would be empty keeps its largest element."""
     for name, mask in masks.items():
         magnitude = weights.get(name[:-1] + ("0" if name.endswith(".original1") else "g"))
         if magnitude is not None and name.endswith((".original1", "_v")):
