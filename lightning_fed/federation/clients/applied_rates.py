@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,7 @@ class AppliedRates:
 
     def __init__(self, saved: dict[int, list[list[float]]] | None = None) -> None:
         self._steps: dict[int, list[list[Any]]] = dict(saved or {})
-        self.of_clients: dict[int, np.ndarray] = {}  # by group, if clients step together and code may set their rates
+        self.of_clients: dict[int, list[list[Any]]] = {}  # if clients step together and code may set their rates
 
     def record(self, step: int, optimizers: Sequence[Optimizer], only: Optimizer | None = None) -> None:
         """Note the current rates for a step; ``only`` updates those of one optimizer, which is about to step."""
@@ -29,6 +30,13 @@ class AppliedRates:
             else self._steps[step][number]
             for number, optimizer in enumerate(optimizers)
         ]
+
+    @contextmanager
+    def of_client(self, client: int, step: int, optimizers: Sequence[Optimizer]) -> Iterator[None]:
+        """Around a client's update, whose hooks record the rates again."""
+        self.record(step, optimizers)
+        yield
+        self.of_clients[client] = self._steps[step]
 
     def state(self) -> dict[int, list[list[float]]]:
         """The rates as plain numbers."""

@@ -6,7 +6,7 @@ Shapes: C = clients on this rank, P = trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 
 import torch
 from torch import Tensor
@@ -124,6 +124,8 @@ class GradientStep:
         has_hooks |= any(getattr(each, name, None) for each in self.bank.training.optimizers for name in STEP_HOOKS)
         is_torch = all(type(each).__module__.startswith("torch.optim") for each in self.bank.training.optimizers)
         may_draw = self.federation.num_clients > 1 and (has_hooks or not is_torch)
+        position = self.federation.position
+        step = position.joint_batch.index // self.federation.sampler.work.accumulate
         with self.row.common_step() if is_common and has_hooks else nullcontext():
             for client in self.bank.clients[:1] if is_common else self.bank.clients:
                 rates.get(client, self.bank.training.entries.begin_turn)()
@@ -133,20 +135,13 @@ class GradientStep:
                 if may_draw:  # as SGLD does; copies of one model need the same noise
                     key = self.federation.seed, self.federation.round, 0 if self.bank.one_model else client
                     seed_generators(derive_seed(Stream.UPDATE, *key), self.bank.placement.compute)
-                with torch.enable_grad(), self._noting_rates(client) if rates or has_hooks else nullcontext():
+                noting = position.applied_rates.of_client(client, step, self.bank.training.optimizers)
+                with torch.enable_grad(), noting if rates or has_hooks else nullcontext():
                     lightning(lambda: loss)
                 if shows_gradients:
                     gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
                     self.applied[client] = [*zip(self.bank.parameters, gradients)]
                 self.bank.training.clear_gradients()
-
-    @contextmanager
-    def _noting_rates(self, client: int) -> Iterator[None]:
-        """Around a client's update, whose hooks record the rates again."""
-        position, optimizers = self.federation.position, self.bank.training.optimizers
-        position.applied_rates.record(position.joint_batch.index // self.federation.sampler.work.accumulate, optimizers)
-        yield
-        position.applied_rates.of_clients[client] = position.applied_rates.table(optimizers)[-1]
 
     def _warn_of_decay(self, unused: set[Tensor]) -> None:
         groups = (group for optimizer in self.bank.training.optimizers for group in optimizer.param_groups)

@@ -149,7 +149,8 @@ class TrackingStrategy(GossipStrategy):
         """prox with the rate of each parameter's step, on the rows after that step."""
         if self.proximal is None:
             return
-        common, own = mean_rates(self.federation, self.cohort), self.federation.position.applied_rates.of_clients
+        common, noted = mean_rates(self.federation, self.cohort), self.federation.position.applied_rates.of_clients
+        own = {client: np.array([float(lr or 0) for each in rates for lr in each]) for client, rates in noted.items()}
         if all((rates == common).all() for rates in own.values()):
             return self._apply_with_rates(self.proximal, rows, common)
         for client, rates in own.items():
