@@ -1,5 +1,7 @@
 """Steps that use a value which another client has left get a warning; harmless forms get none."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from federations import silent_trainer
@@ -8,6 +10,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
 
 
 class Line(LightningModule):
@@ -111,3 +114,22 @@ def test_a_warning_does_not_print_the_tensors_that_are_keys(recwarn):
             self.log("sum", self.sums[self.layer.bias].sum())
 
     assert "reads 'sums[<tensor at 0x" in warnings_of(ByParameter, recwarn)
+
+
+@pytest.mark.parametrize(("sizes", "is_unequal"), [((2, 2), False), ((2, 3), True)])
+@pytest.mark.parametrize("indexes", [False, True])
+def test_validation_that_reads_a_count_of_steps(sizes, is_unequal, indexes, recwarn):
+    class Counts(Line):
+        steps = 0
+
+        def training_step(self, x, batch_idx):
+            self.steps += 1
+            return super().training_step(x, batch_idx)
+
+        def validation_step(self, x):
+            self.log("beta", [*range(9)][self.steps] * 0.1 if indexes else self.steps * 0.1)
+
+    data = ClientLoaders([torch.ones(size, 2) for size in sizes], batch_size=1)
+    with pytest.raises(TypeError) if indexes and is_unequal else nullcontext():
+        silent_trainer(FedAvgStrategy(), max_epochs=1).fit(Counts(), data, DataLoader(torch.ones(1, 2)))
+    assert any("Validation reads 'steps'" in str(each.message) for each in recwarn) == is_unequal

@@ -136,7 +136,7 @@ class Preemption:
         # Not only on rank zero, which may live.
         print(
             f"rank {ranks.global_rank}: {type(exception).__name__} {reason}, so the current state is not saved. "
-            "Resume from the last checkpoint.",
+            "Resume from the last checkpoint, if there is one.",
             flush=True,
         )
         self._save_nothing()

@@ -121,34 +121,41 @@ class ClientAttributes:
 
 
 def watching_validation(bank: ClientBank, module: LightningModule, step: Callable[[], Any]) -> Any:
-    """Run a validation step, and warn if it reads a tensor of one client that it has not replaced or written.
+    """Run a validation step, and warn if it reads a value in which clients differ and that it does not write.
 
     It watches attributes, because watching torch's functions would turn off the fast path of attention layers.
     """
     held: dict[tuple[int, str], Any] = {}  # by layer and attribute
-    with_copies: dict[tuple[int, str], tuple[Tensor, Tensor]] = {}  # of the first such tensor in each
+    with_copies: dict[tuple[int, str], tuple[Tensor | None, Tensor | None]] = {}  # of the first such tensor in each
     read: set[tuple[int, str]] = set()
 
     def note(layer: nn.Module, name: str) -> None:
         if (key := (id(layer), name)) in held and held[key] is stored(layer, name):
             read.add(key)
 
+    tensors = of_one_client(bank.own, same_shape=True)  # a cache may have another length
+    counts = [path for path, each in bank.own._numbers.items() if {*map(type, each)} == {int} and len({*each}) > 1]
     with Patches() as patches:
-        for path, tensor in of_one_client(bank.own, same_shape=True).items():  # a cache may have another length
+        patches.callback(lambda: warn_of_reads({key[1]: with_copies[key] for key in read}))  # also before an error
+        for path, tensor in (*tensors.items(), *dict.fromkeys(counts).items()):
             layer, name = attribute_at(module, path)
-            key = id(layer), name
-            if is_users(type(layer).__module__) and not is_derived_weight(layer, name) and key not in held:
+            key, is_found = (id(layer), name), tensor is not None or isinstance(stored(layer, name), (int, float))
+            if is_found and is_users(type(layer).__module__) and not is_derived_weight(layer, name) and key not in held:
                 held[key], with_copies[key] = stored(layer, name), (tensor, copied(tensor))
                 watch_attribute(type(layer), name, note, patches)
-        result = step()
-    if names := sorted({key[1] for key in read if equal(*with_copies[key])}):
+        return step()
+
+
+def warn_of_reads(read: dict[str, tuple[Tensor | None, Tensor | None]]) -> None:
+    """By name, a tensor and its earlier copy; None for an integer."""
+    if names := sorted(name for name, pair in read.items() if equal(*pair)):
+        seen = f"{MEAN}, perhaps as a float" if read[names[0]][0] is None else "only the first client's of its rank"
         warnings.warn(
             f"Validation reads {names[0]!r}, which training steps have stored. Each client has its own, and validation "
-            "sees only the first client's of its rank. If a score depends on it, compute it in validation_step, or "
-            "use a persistent buffer, which is averaged.",
+            f"sees {seen}. If a score depends on it, compute it in validation_step, for a schedule from global_step, "
+            "or use a persistent buffer, which is averaged.",
             stacklevel=1,
         )
-    return result
 
 
 def stored(layer: nn.Module, name: str) -> Any:

@@ -383,9 +383,9 @@ class CombinedValues:
         caches = self._sizes | {key for name in self._sizes for key, _ in self._axes.get(name, ())}
         if names := [name for name in names if name not in caches]:
             rank_zero_warn(
-                f"An evaluation step changes {', '.join(map(repr, names[:3]))}, as training steps do. Each client "
-                "keeps its own, so unlike in plain Lightning training goes on only from what the sanity check has "
-                "changed on its rank. If a training step reads the earlier value, change it only if self.training."
+                f"An evaluation step changes {', '.join(map(repr, names[:3]))}, as training steps do. Unlike in "
+                "plain Lightning, the change does not reach training (except that of the sanity check): each client "
+                "continues with its own value. If training steps read it, give evaluation a separate one."
             )
 
     def _warn_of_copies(self) -> None:
