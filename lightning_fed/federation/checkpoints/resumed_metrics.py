@@ -1,4 +1,4 @@
-"""Gives torchmetrics objects what they had accumulated in an interrupted epoch."""
+"""Gives logs and torchmetrics objects what they had accumulated in an interrupted epoch."""
 
 from __future__ import annotations
 
@@ -11,11 +11,22 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
+from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.rounds.metric_states import counts_of, has_states
 
 States = list[tuple[str, dict[str, Any]]]  # by the metric's name
+
+
+def add_logs(logs: ClientLogs, values: dict[str, Any]) -> None:
+    """Take what a rank had logged into account."""
+    logs.resumed_step = {name: LogEntry.from_plain(plain) for name, plain in values["step"].items()}
+    for name, plain in values["logs"].items():
+        entry = LogEntry.from_plain(plain)
+        if name in logs.entries:
+            entry.merge(logs.entries[name])
+        logs.entries[name] = entry
 
 
 def add_states(module: nn.Module, states: States, is_late: bool) -> States:

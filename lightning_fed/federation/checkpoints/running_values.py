@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.saved_metrics import named_metrics, state_of
-from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
+from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.rounds.metric_states import COUNTS
 
 PERSISTENT = "persistent metrics"
@@ -147,15 +147,10 @@ class RunningValues:
             self._waiting = add_states(self.module, self._waiting, is_late)
 
     def _add(self, values: dict[str, Any]) -> None:
+        from lightning_fed.federation.checkpoints.resumed_metrics import add_logs
         from lightning_fed.federation.checkpoints.resumed_trackers import extend_trackers
 
-        self.logs.resumed_step = {name: LogEntry.from_plain(plain) for name, plain in values["step"].items()}
-        entries = self.logs.entries
-        for name, plain in values["logs"].items():
-            entry = LogEntry.from_plain(plain)
-            if name in entries:
-                entry.merge(entries[name])
-            entries[name] = entry
+        add_logs(self.logs, values)
         extend_trackers(self.module, values["metrics"])
         self._waiting += [(name, state) for name, state in values["metrics"].items() if any(map(state.get, COUNTS))]
         for callback in self._summing_callbacks():
