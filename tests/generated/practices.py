@@ -6,7 +6,7 @@ from statistics import median
 
 import torch
 from torch.optim import lr_scheduler
-from torchmetrics import MeanMetric, MetricCollection, MinMaxMetric
+from torchmetrics import MaxMetric, MeanMetric, MetricCollection, MinMaxMetric
 from torchmetrics.classification import MulticlassPrecision, MulticlassRecall
 
 from tests.generated.problem import CLASSES
@@ -206,6 +206,23 @@ class CollectsMetrics:
         self.extremes.reset()
 
 
+class KeepsBestScore:
+    """A metric that no epoch resets, as in the Lightning-Hydra template."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.best = MaxMetric()
+
+    def on_train_start(self):
+        super().on_train_start()
+        self.best.reset()
+
+    def on_validation_epoch_end(self):
+        super().on_validation_epoch_end()
+        self.best.update(1 / (1 + self.current_epoch))
+        self.log("val_best", self.best.compute())
+
+
 class ReadsMoments:
     def regularized(self, loss, y):
         state = self.trainer.optimizers[-1].state.get(self.net.head.bias, {})
@@ -303,6 +320,7 @@ PRACTICES = {
     "logs_in_hooks": LogsInHooks,
     "updates_in_step": UpdatesInOptimizerStep,
     "large_base": HasLargeBase,
+    "best_score": KeepsBestScore,
     **STATE,
     **TECHNIQUES,
 }

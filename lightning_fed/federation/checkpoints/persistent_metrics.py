@@ -5,8 +5,8 @@ from __future__ import annotations
 from torchmetrics import Metric
 from torchmetrics.utilities.data import dim_zero_cat, dim_zero_sum
 
+from lightning_fed.federation.checkpoints.lasting_metrics import PERSISTENT
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.checkpoints.running_values import PERSISTENT
 from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
 from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.federation import Federation

@@ -8,13 +8,18 @@ from typing import Any
 
 from lightning_fed._lightning import StochasticWeightAveraging, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checkpoints.lasting_metrics import LASTING, keeping_metrics, restore_lasting
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.federation import Federation
 
 
-def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict[str, Any], patches: Patches) -> None:
-    """Call when all of the checkpoint with this header is restored."""
-    exchange = federation.exchange
+def correct_resumed_epoch(
+    trainer: Trainer, federation: Federation, saved: FederationCheckpoint, patches: Patches
+) -> None:
+    """Call when all of the checkpoint is restored."""
+    exchange, header, module = federation.exchange, saved.header, trainer.lightning_module
+    lasting = [each[LASTING] for each in saved.logged if LASTING in each]
 
     def start_fit(on_run_start: Callable[[], None]) -> None:
         # Lightning has prefetched the next epoch, whose cohort must be chosen after the hooks that precede it.
@@ -24,6 +29,7 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
             federation.set_cohorts()
             patches.wrap(trainer.fit_loop.epoch_loop, "on_run_start", start_epoch)
         on_run_start()
+        restore_lasting(module, lasting)  # only now: `on_train_start` often resets what the sanity check has added
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             is_swa = isinstance(callback, StochasticWeightAveraging)
             if is_swa and callback.state_dict()["latest_update_epoch"] == trainer.current_epoch:
@@ -41,10 +47,14 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
             loop._last_train_dl_reload_epoch -= loop._last_train_dl_reload_epoch % period
 
     def check_sanity(run: Callable[[], Any]) -> Any:
-        """The uninterrupted fit has no sanity check here, so what it writes into buffers must not reach the clients."""
-        bank = federation.bank
-        if not trainer.sanity_checking or federation.consensus.is_stale or not trainer.global_step:
+        """The uninterrupted fit has no sanity check here, so it must not change restored metrics and buffers."""
+        if not trainer.sanity_checking or not trainer.global_step:
             return run()
+        with keeping_metrics(module):
+            return run() if federation.consensus.is_stale else keeping_buffers(run)
+
+    def keeping_buffers(run: Callable[[], Any]) -> Any:
+        bank = federation.bank
         bank.absorb()
         before = [vector.clone() for vector in bank.consensus[1:]]
         outputs = run()

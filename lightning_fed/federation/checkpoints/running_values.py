@@ -13,8 +13,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.saved_metrics import named_metrics, state_of
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.rounds.metric_states import COUNTS
-
-PERSISTENT = "persistent metrics"
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
 
 
 class EpochSums(ABC):
@@ -51,6 +50,7 @@ class RunningValues:
         self.module = module
         self.logs = logs
         self.epoch_is_over = False  # and what it has logged is published
+        self._awaits_hook = False  # the module's `on_train_epoch_end`, which may reset metrics
         self._before_validation: dict[str, Any] | None = None
         self._saved_in_validation: Any = None  # a `SavedInValidation`
         self._of_interrupted_run: list[dict[str, Any]] = []
@@ -82,24 +82,30 @@ class RunningValues:
     def end_epoch(self) -> None:
         """What the epoch has logged is published."""
         self.epoch_is_over, self._waiting = True, []
+        self._awaits_hook = is_in_use("on_train_epoch_end", self.module)
+
+    def run_end_hook(self, hook: Callable[[], None]) -> None:
+        """Wraps the module's ``on_train_epoch_end``."""
+        hook()
+        self._awaits_hook = False
 
     def saved(self) -> dict[str, Any] | None:
-        """What a checkpoint keeps of the epoch: in validation as it was before, and at its end persistent metrics."""
-        if self.epoch_is_over:  # the `state_dict` has only the first rank's
-            return {PERSISTENT: kept} if self.module.trainer.world_size > 1 and (kept := self._persistent()) else None
+        """What a checkpoint keeps of the epoch: in validation as it was before, and at its end lasting metrics."""
+        if self.epoch_is_over:
+            if not named_metrics(self.module):
+                return None
+            from lightning_fed.federation.checkpoints.lasting_metrics import saved_after_epoch
+
+            return saved_after_epoch(self.module, self._awaits_hook) or None
         if self.module.trainer.validating:
             if (before := self._before_validation) is None:
                 return None
             from lightning_fed.federation.checkpoints.validation_resets import SavedInValidation
 
             self._saved_in_validation = SavedInValidation(self.module, before["metrics"])
-            # Else resuming would replace what validation has added to the `state_dict`, such as a best score.
-            return before | {"metrics": self._saved_in_validation.metrics | self._persistent()}
+            return before | {"metrics": self._saved_in_validation.metrics}
         self.take()
         return self._now()
-
-    def _persistent(self) -> dict[str, Any]:
-        return {name: state_of(each) for name, each in named_metrics(self.module) if any(each._persistent.values())}
 
     def has_logged(self, metric: str) -> bool:
         """Whether training has logged it, if only in the interrupted run."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 import warnings
 from typing import Any
 
+from lightning_fed.federation.checkpoints.lasting_metrics import States, added_by_validation
 from lightning_fed.federation.checkpoints.saved_metrics import named_metrics
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.clients.values import copied, equal
 from lightning_fed.federation.rounds.metric_states import COUNTS
-
-States = dict[str, dict[str, Any]]  # of torchmetrics objects, by name
 
 
 class SavedInValidation:
@@ -18,6 +17,7 @@ class SavedInValidation:
 
     Attributes:
         metrics: the states from before the validation; empty if it has reset the metric, or logs it and so will.
+            Those that last, such as a best score, include the validation.
     """
 
     def __init__(self, module: Any, before: States) -> None:
@@ -25,6 +25,7 @@ class SavedInValidation:
         logged = {id(each.value) for each in module.trainer._results.result_metrics}
         empty = self._reset_since(before) | {name for name, metric in named_metrics(module) if id(metric) in logged}
         self.metrics = before | {name: before[name] | dict.fromkeys(COUNTS, 0) for name in empty & before.keys()}
+        self.metrics |= added_by_validation(module, before)
         places = (place for place in own.places.values() if not place.is_frozen)
         self._values = [(place, copied(place.get(), common=own.detector.common)) for place in places]
 

@@ -328,7 +328,7 @@ class Checkpointing:
             self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
             self.fit.running.resume(self.resume.logged, self.fit.patches)
             restore_persistent(self.resume, self.federation)
-            correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
+            correct_resumed_epoch(trainer, self.federation, self.resume, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
         else:

@@ -29,7 +29,7 @@ from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import cut_round
-from lightning_fed.federation.steps.hooks_in_use import EngineCallback
+from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
 from lightning_fed.federation.trainer.epoch_length import EpochLength
@@ -158,6 +158,8 @@ class Companion(EngineCallback):
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
         patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "on_run_start", partial(self._start_validation, trainer))
         patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "on_run_end", self.fit.running.end_validation)
+        if is_in_use("on_train_epoch_end", pl_module):
+            patches.wrap_hook(pl_module, "on_train_epoch_end", self.fit.running.run_end_hook)
         self._follow_epoch_hooks(trainer)
 
     def _follow_epoch_hooks(self, trainer: Trainer) -> None:
