@@ -71,6 +71,20 @@ def test_a_module_that_has_run_the_earlier_fit_counts_nothing_twice(tmp_path):
     assert fit(module, tmp_path, "epoch=1.ckpt") == fit(Counts(), tmp_path / "whole")
 
 
+@pytest.mark.parametrize("path", ["epoch=0.ckpt", "step=3.ckpt", "step=4.ckpt"])
+@pytest.mark.parametrize("hook", [None, "on_train_start", "on_train_epoch_end"])
+def test_nor_does_one_whose_fit_has_failed(hook, path, tmp_path):
+    def fail(trainer, *_):
+        if trainer.global_step == 5:
+            raise ArithmeticError
+
+    module = (kind := resetting(hook) if hook else Counts)()
+    saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
+    with pytest.raises(ArithmeticError):
+        fit(module, tmp_path, callbacks=[saving, LambdaCallback(on_train_batch_end=fail)])
+    assert fit(module, tmp_path, path, epochs=2) == fit(kind(), tmp_path / "whole", epochs=2)
+
+
 def test_a_save_before_the_modules_reset_keeps_nothing(tmp_path):
     saving = LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(tmp_path / f"{t.current_epoch}.ckpt"))
     kind = resetting("on_train_epoch_end")

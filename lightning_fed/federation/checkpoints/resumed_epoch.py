@@ -8,7 +8,7 @@ from typing import Any
 
 from lightning_fed._lightning import StochasticWeightAveraging, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.checkpoints.lasting_metrics import LASTING, keeping_metrics, restore_lasting
+from lightning_fed.federation.checkpoints.lasting_metrics import keeping_persistent, restore_lasting
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.federation import Federation
@@ -18,8 +18,7 @@ def correct_resumed_epoch(
     trainer: Trainer, federation: Federation, saved: FederationCheckpoint, patches: Patches
 ) -> None:
     """Call when all of the checkpoint is restored."""
-    exchange, header, module = federation.exchange, saved.header, trainer.lightning_module
-    lasting = [each[LASTING] for each in saved.logged if LASTING in each]
+    exchange, header, module, logged = federation.exchange, saved.header, trainer.lightning_module, [*saved.logged]
 
     def start_fit(on_run_start: Callable[[], None]) -> None:
         # Lightning has prefetched the next epoch, whose cohort must be chosen after the hooks that precede it.
@@ -29,11 +28,16 @@ def correct_resumed_epoch(
             federation.set_cohorts()
             patches.wrap(trainer.fit_loop.epoch_loop, "on_run_start", start_epoch)
         on_run_start()
-        restore_lasting(module, lasting)  # only now: `on_train_start` often resets what the sanity check has added
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             is_swa = isinstance(callback, StochasticWeightAveraging)
             if is_swa and callback.state_dict()["latest_update_epoch"] == trainer.current_epoch:
                 callback.on_train_epoch_start(trainer, trainer.lightning_module)  # which creates its scheduler
+
+    def start_training(on_train_start: Callable[[], None]) -> None:
+        """After the user's ``on_train_start``, which often resets metrics, and before the epoch may be finished."""
+        restore_lasting(module, logged)
+        logged.clear()
+        on_train_start()
 
     def start_epoch(on_run_start: Callable[[Any], None], fetcher: Any) -> None:
         loop = trainer.fit_loop  # the resumed epoch may have only its end hooks left
@@ -50,7 +54,7 @@ def correct_resumed_epoch(
         """The uninterrupted fit has no sanity check here, so it must not change restored metrics and buffers."""
         if not trainer.sanity_checking or not trainer.global_step:
             return run()
-        with keeping_metrics(module):
+        with keeping_persistent(module):
             return run() if federation.consensus.is_stale else keeping_buffers(run)
 
     def keeping_buffers(run: Callable[[], Any]) -> Any:
@@ -67,6 +71,8 @@ def correct_resumed_epoch(
 
     patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", check_sanity)
     patches.wrap(trainer.fit_loop, "on_run_start", start_fit)
+    patches.hide_from_copies(trainer.strategy)
+    patches.wrap(trainer.strategy, "on_train_start", start_training)
     patches.wrap(trainer.fit_loop, "setup_data", setup_data)
 
 

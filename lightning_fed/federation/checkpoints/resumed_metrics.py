@@ -10,7 +10,7 @@ from torch import nn
 from torchmetrics import Metric
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.checkpoints.saved_metrics import HELD, named_metrics
+from lightning_fed.federation.checkpoints.saved_metrics import named_metrics
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.clients.values import equal
@@ -32,14 +32,13 @@ def add_logs(logs: ClientLogs, values: dict[str, Any]) -> None:
 def add_states(module: nn.Module, states: States, is_late: bool) -> States:
     """Returns the states of metrics that do not exist yet. With ``is_late``, a step has run since the fit resumed."""
     metrics = dict(named_metrics(module))
-    restored = {name for name, each in metrics.items() if name.startswith(HELD) and each._update_count}  # by hand
     shared = shared_states(metrics.values())
     for name, state in states:
         if name in metrics and not has_states(metrics[name]):
             rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Use add_state in it.")
         elif name in metrics and is_late and None in metrics[name]._reductions.values():  # which cannot be merged
             rank_zero_warn(f"The metric {name!r} lacks the steps before the checkpoint. Create it in __init__.")
-        elif name in metrics and (is_late or name not in restored):
+        elif name in metrics:
             add_state(metrics[name], state)
     for (first, key), *others in shared:
         value = getattr(first, key)

@@ -157,8 +157,8 @@ class RunningValues:
         from lightning_fed.federation.checkpoints.resumed_trackers import extend_trackers
 
         add_logs(self.logs, values)
-        extend_trackers(self.module, values["metrics"])
-        self._waiting += [(name, state) for name, state in values["metrics"].items() if any(map(state.get, COUNTS))]
+        extend_trackers(self.module, states := values.pop("metrics"))  # which `restore_lasting` must no longer clear
+        self._waiting += [(name, state) for name, state in states.items() if any(map(state.get, COUNTS))]
         for callback in self._summing_callbacks():
             if callback.state_key in values["callbacks"]:
                 callback.add_running_sums(values["callbacks"][callback.state_key])
