@@ -76,6 +76,24 @@ def correct_resumed_epoch(
     patches.wrap(trainer.fit_loop, "setup_data", setup_data)
 
 
+def end_last_step(values: RunningValues) -> None:
+    """Do what follows the callbacks' ``on_train_batch_end`` of an epoch's last step, up to the end of the epoch."""
+    module, trainer = values.module, values.module.trainer
+    fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+    trainer._logger_connector.on_batch_start(None)
+    module._current_fx_name = "training_step"
+    values.take()
+    values.logs.publish_step()
+    module._current_fx_name = None
+    trainer._logger_connector.on_batch_end()
+    epoch_loop.batch_progress.increment_completed()
+    trainer._logger_connector.update_train_step_metrics()
+    assert fit_loop._data_fetcher is not None
+    epoch_loop.on_advance_end(fit_loop._data_fetcher)
+    drop_missing_metrics(values)
+    fit_loop.on_advance_end()
+
+
 def drop_missing_metrics(values: RunningValues) -> None:
     """No step is left in this epoch that could create them."""
     for name, entry in [*values.logs.entries.items()]:

@@ -43,22 +43,10 @@ def finish_epoch(values: RunningValues) -> None:
         begin_whole_epoch(fit_loop)  # saved after the fit; under max_steps Lightning would skip the next epoch
     if not (epoch_loop.restarted_on_train_batch_end and epoch_loop.batch_progress.is_last_batch):
         return
-    from lightning_fed.federation.checkpoints.resumed_epoch import drop_missing_metrics
+    from lightning_fed.federation.checkpoints.resumed_epoch import end_last_step
 
     begin_whole_epoch(fit_loop)
-    # From here on as in an epoch's last `on_train_batch_end`, and after it.
-    trainer._logger_connector.on_batch_start(None)
-    module._current_fx_name = "training_step"
-    values.take()
-    values.logs.publish_step()
-    module._current_fx_name = None
-    trainer._logger_connector.on_batch_end()
-    epoch_loop.batch_progress.increment_completed()
-    trainer._logger_connector.update_train_step_metrics()
-    assert fit_loop._data_fetcher is not None
-    epoch_loop.on_advance_end(fit_loop._data_fetcher)
-    drop_missing_metrics(values)
-    fit_loop.on_advance_end()
+    end_last_step(values)
 
 
 def forget_begin(fit_loop: _FitLoop) -> None:
