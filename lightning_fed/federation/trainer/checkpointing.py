@@ -55,7 +55,7 @@ LEFT_OUT = (
 )
 LARGE_SAVING = 100 * 2**20  # bytes
 WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
-IN_STEP = "saved_within_step"
+IN_STEP, BETWEEN_STEPS = "saved_within_step", "interrupted_between_steps"
 INEXACT = (
     "within a client's step or batch hook, so a fit that resumes from it repeats parts of that step. To resume "
     "exactly, save with ModelCheckpoint or in a callback's on_train_batch_end."
@@ -234,6 +234,8 @@ class Checkpointing:
             checkpoint[OF_START_HOOKS] = current_values(self.fit.running, self.federation.bank, bool(self._last_step))
         if self.fit.running.of_end_hooks and self.fit.running.may_publish:
             checkpoint[OF_END_HOOKS] = self.fit.running.of_end_hooks
+        if module.trainer.interrupted and not module.trainer.validating:
+            checkpoint[BETWEEN_STEPS] = True
         if self._is_cut:
             checkpoint[WAS_CUT] = True
         if self.fit.is_within_joint_step:
@@ -318,7 +320,7 @@ class Checkpointing:
         self.federation.bank.training.share_groups()
         if self.resume is not None:
             from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
-            from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
+            from lightning_fed.federation.checkpoints.resumed_epoch import continue_between_steps, correct_resumed_epoch
             from lightning_fed.federation.checkpoints.resumed_schedulers import keep_layers_of_schedulers
 
             keep_layers_of_schedulers(trainer.lightning_module, self.fit.patches)
@@ -329,6 +331,8 @@ class Checkpointing:
             self.fit.running.resume(self.resume.logged, self.fit.patches)
             restore_persistent(self.resume, self.federation)
             correct_resumed_epoch(trainer, self.federation, self.resume, self.fit.patches)
+            if checkpoint.get(BETWEEN_STEPS):
+                continue_between_steps(trainer.fit_loop.epoch_loop, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
         else:
