@@ -63,6 +63,13 @@ class Fails(Callback):
                 raise ArithmeticError
             return fetch()
 
+        def transfer(batch, *args, **kwargs):
+            shown = to_device(batch, *args, **kwargs)
+            if self.where == "transfer" and trainer.training and trainer.fit_loop.total_batch_idx + 1 == self.step:
+                raise ArithmeticError
+            return shown
+
+        to_device, trainer.strategy.batch_to_device = trainer.strategy.batch_to_device, transfer
         loader = trainer.fit_loop._data_fetcher
         fetch = type(loader).__next__.__get__(loader)
         loader.__class__ = type("Failing", (type(loader),), {"__next__": lambda _: load()})
@@ -80,7 +87,7 @@ def fit(folder, logger, options, failure=(), path=None):
 
 @pytest.mark.parametrize("options", [{}, {"val_check_interval": 2}, {"accumulate_grad_batches": 2}], ids=str)
 @pytest.mark.parametrize("step", [0, 1, 3, 4, 6])
-@pytest.mark.parametrize("where", ["start", "data", "signal"])
+@pytest.mark.parametrize("where", ["start", "data", "transfer", "signal"])
 def test_a_failure_between_steps(where, step, options, tmp_path):
     whole = fit(tmp_path / "whole", Rows(), options)
     with pytest.raises((ArithmeticError, SystemExit)):

@@ -94,23 +94,6 @@ def end_last_step(values: RunningValues) -> None:
     fit_loop.on_advance_end()
 
 
-def continue_between_steps(loop: Any, patches: Patches) -> None:
-    """After an exception outside validation, Lightning would count a step twice: the last one, or the next."""
-    progress, once = loop.batch_progress, patches.enter_context(Patches())
-    if progress.current.ready > progress.current.started == progress.current.processed:  # in `on_train_batch_start`
-        progress.current.ready -= 1
-        progress.total.ready -= 1
-        progress.is_last_batch = False
-
-    def advance(run: Callable[[Any], None], fetcher: Any) -> None:
-        once.close()
-        if loop.restarted_on_last and not loop.val_loop.restarted_mid_evaluation:
-            loop.restarting = False  # else it repeats what follows a validation
-        run(fetcher)
-
-    once.wrap(loop, "advance", advance)
-
-
 def drop_missing_metrics(values: RunningValues) -> None:
     """No step is left in this epoch that could create them."""
     for name, entry in [*values.logs.entries.items()]:

@@ -84,6 +84,7 @@ class FederationCheckpoint:
         restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
         has_edited_weights: the file's weights were changed after it was saved.
         next_epoch: that of the next training step.
+        has_begun: that epoch, so that its data was loaded before the save.
         reads_last_step: the files are read as they were after the last step of a stopped fit.
         is_of_another_site: which has written the ordinary file, with its personalized values, into a common folder.
         has_other_sites: sites have joined, left or changed places since it was saved.
@@ -108,6 +109,7 @@ class FederationCheckpoint:
     restarts_clients: bool = False
     has_edited_weights: bool = False
     next_epoch: int = 0
+    has_begun: bool = False
     reads_last_step: bool = False
     is_of_another_site: bool = False
     has_other_sites: bool = False
@@ -158,7 +160,9 @@ class FederationCheckpoint:
             )
             if loop := checkpoint.get("loops", {}).get("fit_loop"):
                 is_over = loop["epoch_loop.batch_progress"]["is_last_batch"]
-                resumed.next_epoch = loop["epoch_progress"]["current"]["started" if is_over else "completed"]
+                epochs = loop["epoch_progress"]["current"]
+                resumed.next_epoch = epochs["started" if is_over else "completed"]
+                resumed.has_begun = epochs["started"] > epochs["processed"] and not is_over
             return resumed
         if required:
             raise ValueError(
@@ -241,7 +245,7 @@ class FederationCheckpoint:
     def begins_with_reload(self, federation: Federation, period: int) -> bool:
         """Whether the next step is the first of an epoch for which the Trainer reloads its data."""
         begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
-        return period > 0 and begins_epoch and self.next_epoch % period == 0
+        return period > 0 and begins_epoch and self.next_epoch % period == 0 and not self.has_begun
 
     @refusing_by_name
     def check(self, settings: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:

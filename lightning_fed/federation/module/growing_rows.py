@@ -56,12 +56,13 @@ class GrowingRows:
         held = held_by(self._module.trainer.optimizers if names else ())
         return [name for name in names if self.frozen[name] in held]
 
-    def _unfrozen(self) -> list[str]:
+    def unfrozen(self) -> list[str]:
+        """Those that are trainable now, but not yet in the rows."""
         return self._held([name for name, parameter in self.frozen.items() if parameter.requires_grad])
 
     def follow(self, local: LocalStep) -> None:
         """User code has run, and an optimizer may step next."""
-        if not (self.frozen and (names := self._unfrozen())):
+        if not (self.frozen and (names := self.unfrozen())):
             return
         # All clients of a joint step need masks of the same layers. Substitutes are gone before the backward pass.
         if not (all(map(local.flags.is_hidden, names)) if local.has_context else self._has_substitutes()):

@@ -55,7 +55,7 @@ LEFT_OUT = (
 )
 LARGE_SAVING = 100 * 2**20  # bytes
 WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
-IN_STEP, BETWEEN_STEPS = "saved_within_step", "interrupted_between_steps"
+IN_STEP = "saved_within_step"
 INEXACT = (
     "within a client's step or batch hook, so a fit that resumes from it repeats parts of that step. To resume "
     "exactly, save with ModelCheckpoint or in a callback's on_train_batch_end."
@@ -226,7 +226,8 @@ class Checkpointing:
         }
         if unfrozen := self.federation.bank.unfrozen:
             checkpoint[UNFROZEN] = [*unfrozen]
-        if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
+        pending = () if self._last_step else self.fit.growing_rows.unfrozen()  # by a hook; rows grow at the next step
+        if flags := dict.fromkeys(pending, True) | self.fit.joint_step.local.flags.state(module.trainer.validating):
             checkpoint[FLAGS] = flags
         if self.fit.running.of_start_hooks:
             from lightning_fed.federation.trainer.start_hook_values import current_values
@@ -235,7 +236,9 @@ class Checkpointing:
         if self.fit.running.of_end_hooks and self.fit.running.may_publish:
             checkpoint[OF_END_HOOKS] = self.fit.running.of_end_hooks
         if module.trainer.interrupted and not module.trainer.validating:
-            checkpoint[BETWEEN_STEPS] = True
+            from lightning_fed.federation.checkpoints.interrupted_fits import mark_interruption
+
+            mark_interruption(checkpoint, self.federation)
         if self._is_cut:
             checkpoint[WAS_CUT] = True
         if self.fit.is_within_joint_step:
@@ -319,8 +322,9 @@ class Checkpointing:
         self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
+            from lightning_fed.federation.checkpoints.interrupted_fits import continue_after_interruption
             from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
-            from lightning_fed.federation.checkpoints.resumed_epoch import continue_between_steps, correct_resumed_epoch
+            from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
             from lightning_fed.federation.checkpoints.resumed_schedulers import keep_layers_of_schedulers
 
             keep_layers_of_schedulers(trainer.lightning_module, self.fit.patches)
@@ -331,8 +335,7 @@ class Checkpointing:
             self.fit.running.resume(self.resume.logged, self.fit.patches)
             restore_persistent(self.resume, self.federation)
             correct_resumed_epoch(trainer, self.federation, self.resume, self.fit.patches)
-            if checkpoint.get(BETWEEN_STEPS):
-                continue_between_steps(trainer.fit_loop.epoch_loop, self.fit.patches)
+            continue_after_interruption(checkpoint, trainer.fit_loop.epoch_loop, self.fit.patches)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
         else:
