@@ -250,6 +250,8 @@ def draw_resuming(p):
     if p.get("save") == "shorter_fit" and p.get("scheduler") in LENGTH_OF_FIT:
         p["save"] = "step"
     p.maybe("save_at", 0.75, *[2, 3, 4, 5] if p.get("save") == "step" else [1, 2])
+    if p.get("save") == "step":  # on one rank, the checkpoint is saved after an exception before the next step
+        p.maybe("fails", 0.25, "loaded", "announced")
 
 
 def draw_plugins(p):

@@ -321,7 +321,9 @@ class Trial(RankChecks):
     def resume(self):
         """A resumed fit has the same bits and validates at the same places."""
         p, whole, saved, has_fine_tuned = self.p, self.run, self.run.saved, False
-        if p.get("save") in SHORTER:
+        if "fails" in p:
+            saved = self.fit(p, fails=True).saved
+        elif p.get("save") in SHORTER:
             limit = {"max_steps": p["max_steps"] - 2} if "max_steps" in p else {"max_epochs": max_epochs(p) - 1}
             how = {"then": save_after_fit} if p["save"] == "after_fit" else {"saves": True}
             saved = self.fit(p | limit, **how).saved

@@ -97,12 +97,45 @@ class OneCheckpoint(ModelCheckpoint):
             record.saved = Saved(filepath, place_of(trainer), trainer.global_step, validations, trainer.should_stop)
 
 
-def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=None, then=None):
+class Interruption(Exception):
+    pass
+
+
+class Failure(Callback):
+    """Raises before a step, after its data is loaded or after it is announced, and saves as the fit fails."""
+
+    def __init__(self, p, folder):
+        self.p, self.path = p, folder / "failed.ckpt"
+
+    def on_train_start(self, trainer, module):
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        is_announced = self.p["fails"] == "announced"
+        owner, name = (trainer._logger_connector, "on_batch_start") if is_announced else (progress, "increment_ready")
+        method = getattr(owner, name)
+
+        def fail(*args):
+            if trainer.training and progress.total.processed == self.p.get("save_at", 1):
+                record = RECORD.get()
+                place = place_of(trainer) if progress.current.processed else record.last_place
+                validations = len(record.validations)
+                record.saved = Saved(self.path, place, trainer.global_step, validations, trainer.should_stop)
+                raise Interruption
+            return method(*args)
+
+        setattr(owner, name, fail)
+
+    def on_exception(self, trainer, module, exception):
+        if isinstance(exception, Interruption):
+            trainer.save_checkpoint(self.path)
+
+
+def fit(p, *, saves=False, fails=False, resume=None, records=True, validates=True, folder=None, then=None):
     """Run a program in a new folder below the working directory.
 
     Args:
         p: the program; without a strategy, it runs in plain Lightning.
         saves: whether to save a checkpoint to resume from.
+        fails: whether to fail before a step, and save that checkpoint then.
         resume: the path of such a checkpoint.
         records: whether to record each local step, which prevents vectorizing.
         validates: whether to pass the validation data.
@@ -121,6 +154,7 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
             record.evaluate = getattr(strategy, "evaluate", None)
             record.callbacks, options = callbacks_of(p, folder), trainer_options(p, folder)
             callbacks = [*record.callbacks.values(), Recorder(), *([OneCheckpoint(p, folder)] if saves else [])]
+            callbacks += [Failure(p, folder)] if fails else []
             options["enable_checkpointing"] |= saves
             trainer = Trainer(strategy=strategy, callbacks=callbacks, **options)
             for logger in trainer.loggers:
@@ -144,6 +178,8 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
             train()
             if then is not None:
                 then(trainer, data, record)
+        except Interruption:
+            return record
         except Exception as error:
             raise classified(error, trainer, record) from error
         finally:

@@ -285,6 +285,16 @@ PROGRAMS = {
         for name, program in {"FedEM": {"strategy": "fedem"}, "DIMAT": {"strategy": "dimat"}}.items()
     },
     "NAdam's scalar state keeps its precision": ("resume", {"strategy": "econtrol", "optimizer": "nadam"}),
+    "a failure after an epoch hook has unfrozen a layer": (
+        "resume",
+        {"strategy": "fedavg", "local_steps": 1, "encoder": "unfrozen_later", "starts_epochs_once": True}
+        | {"fails": "announced"},
+    ),
+    "a failure after a stream was reloaded": (
+        "resume",
+        {"strategy": "fedavg", "shuffle": True, "stream": True, "reload_dataloaders_every_n_epochs": 1}
+        | {"limit_train_batches": 2, "save_at": 2, "fails": "loaded"},
+    ),
     "FedCE measures a loss of shape [1]": ("runs", {"strategy": "fedavg", "weight_rule": "FedCE", "vector_loss": True}),
     "a hook ends an epoch while a request to stop waits for min_steps": (
         "alone",
