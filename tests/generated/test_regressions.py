@@ -290,6 +290,10 @@ PROGRAMS = {
         {"strategy": "fedavg", "local_steps": 1, "encoder": "unfrozen_later", "starts_epochs_once": True}
         | {"fails": "announced"},
     ),
+    "a failure after an epoch hook has switched the loss": (
+        "resume",
+        {"strategy": "fedavg", "save_at": 3, "switches_loss": True, "starts_epochs_once": True, "fails": "loaded"},
+    ),
     "a failure after a stream was reloaded": (
         "resume",
         {"strategy": "fedavg", "shuffle": True, "stream": True, "reload_dataloaders_every_n_epochs": 1}

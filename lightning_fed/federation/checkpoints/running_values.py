@@ -49,7 +49,7 @@ class RunningValues:
     def __init__(self, module: LightningModule, logs: ClientLogs) -> None:
         self.module = module
         self.logs = logs
-        self.epoch_is_over = False  # and what it has logged is published
+        self._has_ended = False  # an epoch, and no step has followed
         self._awaits_hook = False  # the module's `on_train_epoch_end`, which may reset metrics
         self._before_validation: dict[str, Any] | None = None
         self._saved_in_validation: Any = None  # a `SavedInValidation`
@@ -61,10 +61,16 @@ class RunningValues:
         self.may_publish = False
         self._hook_sums: dict[str, Any] = {}  # of an interrupted run, until hooks continue them
 
+    @property
+    def epoch_is_over(self) -> bool:
+        """Whether an epoch's logs are published, and the next one's start hooks have yet to finish."""
+        epochs: Any = self.module.trainer.fit_loop.epoch_progress.total
+        return self._has_ended and bool(epochs.started <= epochs.processed)
+
     def next_batch(self) -> None:
         """The epoch goes on."""
         self.take()
-        self.epoch_is_over, self._before_validation = False, None
+        self._has_ended, self._before_validation = False, None
 
     def enter_validation(self) -> None:
         """From now on metrics are validation's."""
@@ -81,7 +87,7 @@ class RunningValues:
 
     def end_epoch(self) -> None:
         """What the epoch has logged is published."""
-        self.epoch_is_over, self._waiting = True, []
+        self._has_ended, self._waiting = True, []
         self._awaits_hook = is_in_use("on_train_epoch_end", self.module)
 
     def run_end_hook(self, hook: Callable[[], None]) -> None:
