@@ -303,7 +303,7 @@ class Checkpointing:
     def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
         """Restore their hyperparameters, and the rest of what the clients need to go on training."""
         from lightning_fed.federation.checkpoints.optimizer_states import unguard, warn_of_kept_states
-        from lightning_fed.federation.checkpoints.restoring import freeze_omitted, restore_training
+        from lightning_fed.federation.checkpoints.restoring import freeze_omitted
 
         trainer = self.fit.joint_step.module.trainer
         keeps_states = unguard(checkpoint, len(optimizers))
@@ -322,20 +322,9 @@ class Checkpointing:
         self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
-            from lightning_fed.federation.checkpoints.interrupted_fits import continue_after_interruption
-            from lightning_fed.federation.checkpoints.persistent_metrics import restore_persistent
-            from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
-            from lightning_fed.federation.checkpoints.resumed_schedulers import keep_layers_of_schedulers
+            from lightning_fed.federation.trainer.resumed_fit import restore_fit
 
-            keep_layers_of_schedulers(trainer.lightning_module, self.fit.patches)
-            restore_training(self.resume, self.federation.bank, keeps_states)
-            self.fit.running.published = checkpoint[METRICS_KEY]
-            self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
-            self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
-            self.fit.running.resume(self.resume.logged, self.fit.patches)
-            restore_persistent(self.resume, self.federation)
-            correct_resumed_epoch(trainer, self.federation, self.resume, self.fit.patches)
-            continue_after_interruption(checkpoint, trainer.fit_loop.epoch_loop, self.fit.patches)
+            restore_fit(self.fit, self.resume, checkpoint, keeps_states)
             self._warn_of_missing_clients(self.resume)
             self.resume = None
         else:
