@@ -74,7 +74,7 @@ class RankChecks:
 
     def resume_on_two_ranks(self, p):
         """The check ``resume`` holds there too."""
-        trial = type(self)(p | {"devices": 2}, ["resume"], self.on_two_ranks)
+        trial = type(self)(without(p, "fails") | {"devices": 2}, ["resume"], self.on_two_ranks)
         trial.fit = self.on_two_ranks
         try:
             whole = trial.run
