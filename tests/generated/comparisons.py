@@ -103,4 +103,5 @@ def of_reloads(p):
 
 def of_lost_values(p):
     """The warnings of a resumed fit. A callback's factor can change the losses by which a rule ranks the clients."""
-    return LOST_VALUES, *of_reloads(p), *["After resuming, the strategy has read"] * ("factor" in p)
+    of_swa = ["A hook had replaced the optimizers"] * ("swa" in p and "reconfigures" in p)
+    return LOST_VALUES, *of_reloads(p), *of_swa, *["After resuming, the strategy has read"] * ("factor" in p)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning import LightningModule, StochasticWeightAveraging, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.steps.scheduler_steps import held_schedulers, schedulers_in
 
@@ -60,3 +60,16 @@ def reconnect_schedulers(module: LightningModule) -> None:
 
 def shapes_in(groups: Any) -> list[list[Any]]:
     return [[each.shape for each in group["params"]] for group in groups]
+
+
+def warn_of_dropped_swa(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    """SWA installs its scheduler again after resuming, also if a hook has replaced the optimizers since it began."""
+    if any("anneal_epochs" in state for state in checkpoint.get("lr_schedulers", ())):
+        return
+    for callback in trainer.callbacks:
+        is_swa = isinstance(callback, StochasticWeightAveraging)
+        if is_swa and checkpoint.get("callbacks", {}).get(callback.state_key, {}).get("scheduler_state"):
+            rank_zero_warn(
+                "A hook had replaced the optimizers, and with them the scheduler of StochasticWeightAveraging. As in "
+                "plain Lightning, it is in effect again after resuming. Replace them before swa_epoch_start."
+            )
