@@ -208,8 +208,7 @@ class RankChecks:
             if "while the nodes of MoDeSTStrategy" in str(crash):
                 raise Skipped("MoDeST refuses a hook's first write, which cannot be known in advance") from crash
             raise
-        # Each site gets its own. A rank that shares its data compares the last epochs with the leader's.
-        run.warnings += [text for text in other.warnings if "sites" in p or "ranks differ in" in text]
+        run.warnings += other.warnings if "sites" in p else []  # each site gets its own
         self.skip_if_warned_of_ranks(run)
         run.bytes, run.logged = usual.bytes, without(run.logged, "train_loss_step", "train_acc")  # the leader's own
         if any("the training metric" in text for text in run.warnings):

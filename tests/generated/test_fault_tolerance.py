@@ -19,9 +19,6 @@ from tests.generated.fits import fit
 pytestmark = pytest.mark.integration
 
 MISSED_FREEZE = {"unequal": 73, "drop_last": True, "freezes_in_step": True}
-LATE_DECAY = {"scheduler": "warm_up", "num_sanity_val_steps": 2, "log_every_n_steps": 2, "rewrite": "reads_batches"}
-LATE_DECAY |= dict.fromkeys(("batchnorm", "log_train", "augment", "skewed", "anchors", "plateau_by_hand"), True)
-LATE_DECAY |= {"hooks_once": True, "switches_stage": True}  # ranks differ only in the last report
 MODEST = {"strategy": "modest"}
 PROGRAMS = {
     "MoDeST's schedule and weight average": MODEST | {"scheduler": "one_cycle", "averaging": "ema"},
@@ -63,7 +60,6 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
         ({"unequal": 64, "cohort_size": 2, "val_check_interval": 0.5}, "a fractional val_check_interval"),
         ({"teacher": True}, "the module shows the mean of 'tea"),
         ({"evaluate": "both", "client_validation": True}, "evaluate='both' scores only"),
-        (MODEST | LATE_DECAY, "ranks differ in a hook's change"),
         (MODEST | {"factor": "ramp"}, "MoDeST calls RampUp"),
     ],
 )

@@ -121,13 +121,10 @@ class SharedData(FaultTolerance):
         """The others also get the leader's metrics and the paths of its checkpoints."""
         if (peers := self.federation.peers) is None:
             return super().finish(trainer)
-        common = {str(report.epoch): report.common for report in self._earlier if report.common}
-        peers.snapshots.own_results = results_of(trainer) | self._final_state() | {"common": common}
+        peers.snapshots.own_results = results_of(trainer) | self._final_state()
         super().finish(trainer)
         if not self.federation.ranks.is_global_zero:
             take_results(trainer, leaders := peers.snapshots.leaders_results)
-            for epoch in common.keys() & leaders.get("common", ()):  # the leader may not have waited for these reports
-                self._compare(common[epoch], leaders["common"][epoch])
             mine = self._final_state()
             is_ahead = mine["epochs"] > leaders.get("epochs", inf)
             if is_ahead and not isclose(mine["norm"], leaders["norm"], rel_tol=1e-6):
@@ -147,20 +144,20 @@ class SharedData(FaultTolerance):
         mine = EpochReport(self._trainer.current_epoch, logs, {} if exchange.peers.has_returned else common)
         reports = exchange.peers.reports.gather(mine, exchange.synchronous_ranks())
         self._earlier.append(mine._replace(logs={}))
+        is_double = self.federation.bank.rows.matrix.element_size() == 8
         for own in self._earlier:
             for report in reports:
                 if report.epoch == own.epoch and report.common and own.common:
-                    self._compare(own.common, report.common)
+                    warn_of_differences(own.common, report.common, 1e-10 if is_double else 1e-5)
         return [logs, *(report.logs for report in reports)]
 
-    def _compare(self, mine: dict[str, float], theirs: dict[str, float]) -> None:
-        tolerance = 1e-10 if self.federation.bank.rows.matrix.element_size() == 8 else 1e-5
-        for name in mine | theirs:
-            if not (name in mine and name in theirs and isclose(mine[name], theirs[name], rel_tol=tolerance)):
-                warnings.warn(
-                    f"With on_peer_loss='drop', ranks differ in {name}, and each trains with its own. Only the leader "
-                    "validates, and the hooks and steps of another rank see only its own clients. Derive the value "
-                    "from the epoch or with a scheduler, or use on_peer_loss='raise'.",
-                    stacklevel=1,
-                )
-                return
+
+def warn_of_differences(mine: dict[str, float], theirs: dict[str, float], tolerance: float) -> None:
+    for name in mine | theirs:
+        if not (name in mine and name in theirs and isclose(mine[name], theirs[name], rel_tol=tolerance)):
+            rank_zero_warn(
+                f"With on_peer_loss='drop', ranks differ in {name}, and each trains with its own. Only the leader "
+                "validates, and the hooks and steps of another rank see only its own clients. Derive the value from "
+                "the epoch or with a scheduler, or use on_peer_loss='raise'."
+            )
+            return
