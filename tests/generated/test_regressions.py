@@ -290,9 +290,10 @@ PROGRAMS = {
         {"strategy": "fedavg", "local_steps": 1, "encoder": "unfrozen_later", "starts_epochs_once": True}
         | {"fails": "announced"},
     ),
-    "a failure after an epoch hook has switched the loss": (
+    "a failure after an epoch hook has set a layer's slope": (
         "resume",
-        {"strategy": "fedavg", "save_at": 3, "switches_loss": True, "starts_epochs_once": True, "fails": "loaded"},
+        {"strategy": "fedavg", "overfit_batches": 2, "schedules_slope": True, "starts_epochs_once": True}
+        | {"save_at": 2, "fails": "loaded"},
     ),
     "a failure after a stream was reloaded": (
         "resume",
