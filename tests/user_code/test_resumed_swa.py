@@ -38,3 +38,22 @@ def test_it_warns_if_that_changes_the_result(epoch, is_dropped, tmp_path, recwar
         weights.append(module.weight.item())
     assert any("A hook had replaced" in str(each.message) for each in recwarn) == is_dropped
     assert (weights[0] != weights[1]) == is_dropped
+
+
+def test_a_scheduler_without_a_state_resumes(tmp_path):
+    class Stateless(torch.optim.lr_scheduler.ConstantLR):
+        def state_dict(self):
+            pass
+
+        def load_state_dict(self, state):
+            pass
+
+    class Scheduled(Reconfigures):
+        def configure_optimizers(self):
+            return [optimizer := super().configure_optimizers()], [Stateless(optimizer, 1.0)]
+
+    for epochs, path in ((1, None), (2, tmp_path / "1.ckpt")):
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs)
+        trainer.fit(Scheduled(None), DataLoader(torch.ones(4)), ckpt_path=path)
+        trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+    assert trainer.global_step == 4

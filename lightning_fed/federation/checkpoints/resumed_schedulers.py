@@ -64,7 +64,7 @@ def shapes_in(groups: Any) -> list[list[Any]]:
 
 def warn_of_dropped_swa(trainer: Any, checkpoint: dict[str, Any]) -> None:
     """SWA installs its scheduler again after resuming, also if a hook has replaced the optimizers since it began."""
-    if any("anneal_epochs" in state for state in checkpoint.get("lr_schedulers", ())):
+    if any(isinstance(state, dict) and "anneal_epochs" in state for state in checkpoint.get("lr_schedulers", ())):
         return
     for callback in trainer.callbacks:
         is_swa = isinstance(callback, StochasticWeightAveraging)
